@@ -39,7 +39,8 @@ struct Fixture {
 }
 
 fn series_labels(i: usize) -> Labels {
-    let (target, series) = (i / SERIES_PER_TARGET, i % SERIES_PER_TARGET);
+    let target = i / SERIES_PER_TARGET;
+    let series = i % SERIES_PER_TARGET;
     Labels::from_pairs([
         ("__name__", format!("http_request_duration_seconds_bucket_{}", series / 10)),
         ("instance", format!("10.0.{}.{}:9100", target / 250, target % 250)),
@@ -102,7 +103,8 @@ impl Fixture {
     fn count_samples(&self, matcher: Matcher) -> Result<usize> {
         let reader = self.shard.reader();
         let mut series = reader.select(&self.select_request(vec![matcher], TimeRange::ALL))?;
-        let (mut data, mut samples) = (SeriesData::default(), 0);
+        let mut data = SeriesData::default();
+        let mut samples = 0;
         while series.next_series(&mut data)? {
             samples += data.timestamps.len();
         }

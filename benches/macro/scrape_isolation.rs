@@ -165,7 +165,8 @@ async fn run_benchmark(binary: &str, round_s: u64) -> Result<()> {
         "--cluster.listen-address=127.0.0.1:0".into(),
         "--web.enable-lifecycle".into(),
     ];
-    let (binary, log) = (binary.to_owned(), dir.path().join("log"));
+    let binary = binary.to_owned();
+    let log = dir.path().join("log");
     let node = tokio::task::spawn_blocking(move || Server::start(&binary, &args, &address, "/-/ready", &log));
     let node = node.await??;
 

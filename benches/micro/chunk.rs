@@ -130,7 +130,8 @@ fn bench_pages(c: &mut Criterion) {
     let bytes = build_page(0, 480, &mut builder);
 
     group.throughput(Throughput::Elements(480 * 64));
-    let (mut scratch, mut out) = (PageScratch::new(), SeriesData::default());
+    let mut scratch = PageScratch::new();
+    let mut out = SeriesData::default();
     group.bench_function("read 64 series of 480", |b| {
         b.iter(|| {
             let reader = PageReader::open(black_box(&bytes)).expect("a page just built");

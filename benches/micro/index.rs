@@ -14,7 +14,8 @@ const SERIES: u32 = 100_000;
 const SERIES_PER_TARGET: u32 = 500;
 
 fn series_labels(ordinal: u32) -> Labels {
-    let (target, series) = (ordinal / SERIES_PER_TARGET, ordinal % SERIES_PER_TARGET);
+    let target = ordinal / SERIES_PER_TARGET;
+    let series = ordinal % SERIES_PER_TARGET;
     Labels::from_pairs([
         ("__name__", format!("http_request_duration_seconds_bucket_{}", series / 5)),
         ("cluster", "production-1".to_owned()),

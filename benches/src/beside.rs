@@ -95,7 +95,8 @@ fn read_steal_seconds() -> Result<f64> {
 /// threads, yield as often, and touch no memory.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
 fn run_with_busy_loops(work: impl FnOnce() -> Result<SendStats>) -> Result<SendStats> {
-    let (threads, done) = (2 * std::thread::available_parallelism()?.get(), AtomicBool::new(false));
+    let threads = 2 * std::thread::available_parallelism()?.get();
+    let done = AtomicBool::new(false);
     let spin = || -> Result<()> {
         rustix::process::nice(10)?;
         while !done.load(Ordering::Relaxed) {

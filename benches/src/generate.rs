@@ -280,7 +280,8 @@ mod tests {
             all_requests
         };
 
-        let (a, b) = (generate(), generate());
+        let a = generate();
+        let b = generate();
         assert_eq!(a.iter().map(|r| r.samples).sum::<u64>(), 3000);
         assert!(a.iter().zip(&b).all(|(x, y)| x.body == y.body));
     }

@@ -121,7 +121,8 @@ impl Client {
         let status: u16 =
             line.split(' ').nth(1).and_then(|s| s.parse().ok()).context("the response has no status line")?;
 
-        let (mut length, mut is_chunked) = (0usize, false);
+        let mut length = 0usize;
+        let mut is_chunked = false;
         let mut headers = Vec::new();
         loop {
             line.clear();

@@ -85,7 +85,8 @@ fn build_query(shape: &Shape, &(name, expression): &(&'static str, &str)) -> Que
     // The range ends after the last sample of the last target.
     let end = (shape.start_ms + shape.steps as i64 * shape.interval_ms) / 1000 - 1;
     let start = end - (shape.steps as i64 - 20).max(4) * shape.interval_ms / 1000;
-    let (text, range) = (percent_encode(expression), format!("start={start}&end={end}"));
+    let text = percent_encode(expression);
+    let range = format!("start={start}&end={end}");
     let path = match name.split([',', ' ']).next() {
         Some("instant") => format!("query?query={text}&time={end}"),
         Some("range") => format!("query_range?query={text}&{range}&step=15"),
@@ -155,7 +156,8 @@ impl Query {
         let clients = 2 * std::thread::available_parallelism()?.get();
         let done = AtomicBool::new(false);
         let query_until_done = || -> Result<u64> {
-            let (mut client, mut completed) = (Client::new(&server.address), 0);
+            let mut client = Client::new(&server.address);
+            let mut completed = 0;
             while !done.load(Ordering::Relaxed) {
                 self.measure_once(&mut client)?;
                 completed += 1;

@@ -229,7 +229,8 @@ receivers: [{{name: team, webhook_configs: [{{url: '{scheme}://{}{PATH}'}}]}}]
         }
 
         for pair in evaluations.windows(2) {
-            let (from, to) = (pair[0].0, pair[1].0);
+            let from = pair[0].0;
+            let to = pair[1].0;
             ensure!(
                 to - from == INTERVAL_MS || self.overlaps_outage(from, to),
                 "I22: group {alert} was evaluated at {from} and then at {to}"

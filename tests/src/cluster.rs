@@ -479,7 +479,8 @@ impl Cluster {
     /// because leadership can be transferred for balance at any time.
     #[allow(clippy::disallowed_methods, reason = "it polls a real process")]
     pub fn shard_leaders(&self, index: usize) -> Result<Vec<usize>> {
-        let (clock, mut status) = (SystemClock::new(), self.status(index)?);
+        let clock = SystemClock::new();
+        let mut status = self.status(index)?;
         while status["shards"]
             .as_array()
             .is_some_and(|shards| shards.iter().any(|shard| shard["leader"].is_null()))

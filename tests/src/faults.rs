@@ -266,7 +266,8 @@ fn freeze_leader(s: &mut Scenario, node: usize) -> Result<u64> {
         .enumerate()
         .map(|(number, shape)| {
             let mut reader = Reader::new(100 + number, s.clock.clone()).with_timeout(RECOVERY_TIMEOUT);
-            let (shape, address) = (*shape, address.clone());
+            let shape = *shape;
+            let address = address.clone();
             std::thread::spawn(move || {
                 // A failed read violates nothing. The successful reads are counted below.
                 for _ in 0..5 {

@@ -233,7 +233,8 @@ pub fn parse_samples(spec: WriterSpec, result: &Value) -> Result<(Vec<u128>, Vec
         let n: u64 = series["metric"]["n"].as_str().context("a label n")?.parse()?;
         ensure!(n < MAX_SERIES, "a series with n={n}");
         let samples_of_kind = |kind: &str| series[kind].as_array().cloned().unwrap_or_default();
-        let (floats, histograms) = (samples_of_kind("values"), samples_of_kind("histograms"));
+        let floats = samples_of_kind("values");
+        let histograms = samples_of_kind("histograms");
         ensure!(!floats.is_empty() || !histograms.is_empty(), "a series without samples");
 
         let mut previous = None;
@@ -388,7 +389,8 @@ fn phantom_violation(spec: WriterSpec, round: u64, bits: u128) -> Violation {
 fn check_sums(log: &WriterLog, read: &Read, count: f64, sum: f64, violations: &mut Vec<Violation>) {
     let spec = log.spec;
     // All values and sums are integers below 2^53, so the arithmetic is exact.
-    let (mut min, mut max) = ((0.0, 0.0), (0.0, 0.0));
+    let mut min = (0.0, 0.0);
+    let mut max = (0.0, 0.0);
     for (number, round) in log.rounds.iter().enumerate() {
         let round_totals = (spec.series as f64, spec.round_sum(number as u64));
         if round.acked.is_some_and(|acked| acked < read.invoked) {
@@ -453,7 +455,8 @@ mod tests {
     fn consistent_histories_pass() {
         let log = writer_log(&[(0, Some(10)), (20, None), (40, Some(60))]);
         let spec = log.spec;
-        let (first_round_sum, acked_sum) = (spec.round_sum(0), spec.round_sum(0) + spec.round_sum(2));
+        let first_round_sum = spec.round_sum(0);
+        let acked_sum = spec.round_sum(0) + spec.round_sum(2);
         let reads = [
             samples_read(5, 8, &[0b01]),
             samples_read(15, 25, &[0b11]),

@@ -154,7 +154,8 @@ impl Load {
 
         let readers = (0..readers).map(|number| {
             let reader = Reader::new(number, Arc::clone(clock)).with_timeout(READ_TIMEOUT);
-            let (shared, specs) = (Arc::clone(&shared), specs.clone());
+            let shared = Arc::clone(&shared);
+            let specs = specs.clone();
             let random = Random::new(seed ^ 0xbeef ^ (number as u64) << 20);
             std::thread::Builder::new().spawn(move || run_reader(&shared, reader, &specs, random))
         });
@@ -231,7 +232,8 @@ impl Load {
         self.watcher.join().map_err(panicked)?;
 
         let progress = self.shared.progress.lock();
-        let (failed_writes, leader_changes) = (progress.failed_writes, progress.leader_changes);
+        let failed_writes = progress.failed_writes;
+        let leader_changes = progress.leader_changes;
         drop(progress);
         Ok(FinishedLoad { writers, readers, failed_writes, leader_changes })
     }

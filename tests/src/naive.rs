@@ -55,7 +55,8 @@ impl NaiveEvaluator {
         };
 
         let mut iter = source.select(&request).expect("memory can be read");
-        let (mut series, mut data) = (Vec::new(), SeriesData::default());
+        let mut series = Vec::new();
+        let mut data = SeriesData::default();
         while iter.next_series(&mut data).expect("memory can be read") {
             let labels = data.labels.iter().map(|(n, v)| (n.to_owned(), v.to_owned())).collect();
             series.push((labels, data.timestamps.iter().copied().zip(data.values.iter().copied()).collect()));
@@ -123,7 +124,8 @@ impl NaiveEvaluator {
                 Value::Vector(eval_aggregation(aggregate, param, vector))
             }
             ExprKind::Binary(binary) => {
-                let (lhs, rhs) = (self.eval_at(&binary.lhs, time)?, self.eval_at(&binary.rhs, time)?);
+                let lhs = self.eval_at(&binary.lhs, time)?;
+                let rhs = self.eval_at(&binary.rhs, time)?;
                 eval_binary(binary, lhs, rhs)?
             }
             _ => return Err("unsupported expression".into()),
@@ -366,7 +368,8 @@ fn eval_set_operation(
     let signatures = |vector: &[(LabelMap, f64)]| -> BTreeSet<LabelMap> {
         vector.iter().map(|(labels, _)| matching_signature(labels, matching)).collect()
     };
-    let (left, right) = (signatures(&lhs), signatures(&rhs));
+    let left = signatures(&lhs);
+    let right = signatures(&rhs);
     if op == BinaryOp::Or {
         let right_only =
             rhs.into_iter().filter(|(labels, _)| !left.contains(&matching_signature(labels, matching)));
@@ -397,7 +400,9 @@ fn eval_vector_binary(
         }
     }
 
-    let (mut matched_signatures, mut output_labels, mut out) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let mut matched_signatures = BTreeSet::new();
+    let mut output_labels = BTreeSet::new();
+    let mut out = Vec::new();
     for (labels, value) in many {
         let key = matching_signature(&labels, matching);
         let Some((other, other_value)) = one_side.get(&key) else { continue };

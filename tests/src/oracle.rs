@@ -356,7 +356,9 @@ impl Reader {
         let invoked = self.clock.monotonic_time();
         match query(self) {
             Ok((result, violations)) => {
-                let (reader, writer, completed) = (self.number, spec.id, self.clock.monotonic_time());
+                let reader = self.number;
+                let writer = spec.id;
+                let completed = self.clock.monotonic_time();
                 self.reads.push(Read { reader, node, writer, invoked, completed, result, violations });
                 Ok(())
             }

@@ -88,8 +88,8 @@ impl PacketNetwork {
         ip(&format!("link set {bridge} up"))?;
 
         for index in 0..nodes {
-            let (namespace, link) =
-                (network.namespace(index), format!("{bridge}{}", (b'a' + index as u8) as char));
+            let namespace = network.namespace(index);
+            let link = format!("{bridge}{}", (b'a' + index as u8) as char);
             ip(&format!("netns add {namespace}"))?;
             ip(&format!("link add {link} type veth peer name eth0 netns {namespace}"))?;
             ip(&format!("link set {link} master {bridge} up"))?;

@@ -87,7 +87,8 @@ pub fn start_prometheus(binary: &str, dir: &Path, features: &str) -> Result<(Chi
     let (sender, address) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         // The address and the readiness are logged in either order.
-        let (mut listening, mut ready) = (None, false);
+        let mut listening = None;
+        let mut ready = false;
         for line in log.lines().map_while(Result::ok) {
             if line.contains("msg=\"Listening on\"") {
                 listening = line.split("address=").nth(1).map(|address| address.trim().to_owned());

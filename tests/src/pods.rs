@@ -133,7 +133,8 @@ impl MockKubernetes {
                 return Ok(());
             }
 
-            let (mut process, mut length) = (0, 0);
+            let mut process = 0;
+            let mut length = 0;
             loop {
                 let mut header = String::new();
                 reader.read_line(&mut header)?;

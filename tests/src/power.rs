@@ -76,7 +76,8 @@ impl Disk {
 
     /// Mounts the disk, which replays its journal.
     pub fn mount(&mut self) -> Result<()> {
-        let (image, root) = (self.image_path(), self.mount_point());
+        let image = self.image_path();
+        let root = self.mount_point();
         let (Some(image), Some(root)) = (image.to_str(), root.to_str()) else { bail!("a path is not UTF-8") };
         run_command("mount", &["-o", "loop", image, root])?;
         self.mounted = true;

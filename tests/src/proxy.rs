@@ -315,7 +315,8 @@ impl Shared {
     /// Returns the link for one direction of a connection. `is_reverse` selects the direction from
     /// the callee to the caller.
     fn link_ends(state: &State, connection: &Connection, is_reverse: bool) -> (LinkEnd, LinkEnd) {
-        let (caller, callee) = (state.resolve_caller(connection.caller), LinkEnd::Node(connection.to));
+        let caller = state.resolve_caller(connection.caller);
+        let callee = LinkEnd::Node(connection.to);
         if is_reverse { (callee, caller) } else { (caller, callee) }
     }
 
@@ -538,7 +539,8 @@ mod tests {
 
     fn connect_through_proxy() -> (Proxy, std::net::TcpStream) {
         let proxy = Proxy::new(1).unwrap();
-        let (peers, clients) = (proxy.listen_for_peers(1).unwrap(), proxy.listen_for_clients(1).unwrap());
+        let peers = proxy.listen_for_peers(1).unwrap();
+        let clients = proxy.listen_for_clients(1).unwrap();
         assert_ne!(peers, clients);
         let echo = start_echo_server().to_string();
         proxy.set_upstream(1, &echo, &echo).unwrap();

@@ -122,7 +122,8 @@ enum Kind {
 
 fn add_random_samples(source: &mut MemorySource, labels: &Labels, kind: Kind, random: &mut Random) {
     let mut time = TIME_RANGE_MS.0 + random.below(30_000) as i64;
-    let (mut level, started) = (random.below(50) as f64, time);
+    let mut level = random.below(50) as f64;
+    let started = time;
     let with_starts = random.once_in(3);
     let end_time = if random.once_in(5) { TIME_RANGE_MS.1 / 2 } else { TIME_RANGE_MS.1 };
     let mut start = started;
@@ -290,7 +291,8 @@ impl QueryGenerator {
             let step = self.random.pick(&["30s", "", "1m"]);
             return format!("({inner})[{range}:{step}]{}", self.random_modifiers());
         }
-        let (name, matchers) = (self.random_metric_name(), self.random_matchers());
+        let name = self.random_metric_name();
+        let matchers = self.random_matchers();
         format!("{name}{matchers}[{range}]{}", self.random_modifiers())
     }
 
@@ -323,7 +325,8 @@ impl QueryGenerator {
     }
 
     fn random_aggregation(&mut self, depth: usize) -> String {
-        let (grouping, inner) = (self.random_grouping(), self.random_vector_expr(depth - 1));
+        let grouping = self.random_grouping();
+        let inner = self.random_vector_expr(depth - 1);
         let n = if self.whole_language { 20 } else { 11 };
         let plain = ["sum", "avg", "count", "min", "max", "group", "stddev", "stdvar"];
 
@@ -374,10 +377,12 @@ impl QueryGenerator {
         let comparison = ["==", "!=", ">", "<", ">=", "<="];
         let sets = ["and", "or", "unless"];
 
-        let (lhs, rhs) = (self.random_vector_expr(depth - 1), self.random_vector_expr(depth - 1));
+        let lhs = self.random_vector_expr(depth - 1);
+        let rhs = self.random_vector_expr(depth - 1);
         match self.random.below(6) {
             0 => {
-                let (op, scalar) = (self.random.pick(&arithmetic), self.random_scalar(depth - 1));
+                let op = self.random.pick(&arithmetic);
+                let scalar = self.random_scalar(depth - 1);
                 if self.random.once_in(2) {
                     format!("({lhs}) {op} {scalar}")
                 } else {
@@ -385,7 +390,8 @@ impl QueryGenerator {
                 }
             }
             1 => {
-                let (op, scalar) = (self.random.pick(&comparison), self.random_scalar(depth - 1));
+                let op = self.random.pick(&comparison);
+                let scalar = self.random_scalar(depth - 1);
                 let bool_modifier = if self.random.once_in(3) { " bool" } else { "" };
                 format!("({lhs}) {op}{bool_modifier} {scalar}")
             }

@@ -68,7 +68,9 @@ pub fn series_from_source(source: &MemorySource) -> Result<Vec<Series>> {
         budget: QueryBudget::unlimited(),
     };
 
-    let (mut iter, mut data, mut all_series) = (source.select(&request)?, SeriesData::default(), Vec::new());
+    let mut iter = source.select(&request)?;
+    let mut data = SeriesData::default();
+    let mut all_series = Vec::new();
     while iter.next_series(&mut data)? {
         let mut series = Series { labels: data.labels.clone(), ..Series::default() };
         let mut histograms = data.histograms.iter().peekable();
@@ -189,7 +191,8 @@ pub fn encode_v2(all_series: &[Series]) -> Vec<u8> {
         }
 
         if let Some((kind, help, unit)) = &series.metadata {
-            let (help, unit) = (symbols.intern(help), symbols.intern(unit));
+            let help = symbols.intern(help);
+            let unit = symbols.intern(unit);
             out.bytes(5, &ProtoWriter::default().varint(1, *kind as u64).varint(3, help).varint(4, unit).0);
         }
         encoded_series.bytes(5, &out.0);

@@ -302,7 +302,8 @@ impl Scenario {
 
     /// Injects a fault and records when it was active.
     fn inject_fault(&mut self, fault: Fault) -> Result<()> {
-        let (started_at, from) = (self.clock.monotonic_time(), self.clock.now_ms());
+        let started_at = self.clock.monotonic_time();
+        let from = self.clock.now_ms();
         let effects = crate::faults::inject(self, fault)?;
 
         let (from, to) = self.disruption_window.take().unwrap_or((from, self.clock.now_ms()));
@@ -465,7 +466,8 @@ fn check_alerts(cluster: &Cluster, load: &Load, clock: &dyn Clock) -> Result<Opt
         load.run_for(Duration::from_millis(200));
     }
 
-    let (until, deadline) = (clock.now_ms(), clock.monotonic_time() + RECOVERY_TIMEOUT);
+    let until = clock.now_ms();
+    let deadline = clock.monotonic_time() + RECOVERY_TIMEOUT;
     loop {
         match alerts.check(&cluster.addresses[0], until) {
             Ok(judged) => {

@@ -143,7 +143,8 @@ fn decode_write_request(
     let body = snap::raw::Decoder::new().decompress_vec(body)?;
     let mut decoded = Vec::new();
     for (_, series) in decode_fields(&body)?.into_iter().filter(|(number, _)| *number == 1) {
-        let (mut labels, mut samples) = (Labels::new(), Vec::new());
+        let mut labels = Labels::new();
+        let mut samples = Vec::new();
         let mut previous_name = String::new();
         for (number, field) in decode_fields(series.bytes()?)? {
             let inner = decode_fields(field.bytes()?)?;
@@ -153,7 +154,8 @@ fn decode_write_request(
                 let text = |number| {
                     anyhow::Ok(String::from_utf8(find_field(number).context("a string")?.bytes()?.to_vec())?)
                 };
-                let (name, value) = (text(1)?, text(2)?);
+                let name = text(1)?;
+                let value = text(2)?;
                 ensure!(
                     name > previous_name && !value.is_empty(),
                     "labels out of order or empty: {previous_name}, {name}={value}"
@@ -233,7 +235,8 @@ fn read_varint(rest: &mut &[u8]) -> Result<u64> {
 pub fn start_mock_server(
     respond: impl Fn(&str, &[u8]) -> (u16, String) + Send + Sync + 'static,
 ) -> Result<String> {
-    let (listener, respond) = (TcpListener::bind("127.0.0.1:0")?, Arc::new(respond));
+    let listener = TcpListener::bind("127.0.0.1:0")?;
+    let respond = Arc::new(respond);
     let address = listener.local_addr()?.to_string();
 
     std::thread::spawn(move || {

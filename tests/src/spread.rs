@@ -212,7 +212,8 @@ pub fn check_same_outcome(local: &Outcome, distributed: &Outcome, query: &str) -
             let render_annotations = |result: &EvalResult| {
                 result.annotations.iter().map(|n: &Annotation| (n.kind, n.render(query))).collect::<Vec<_>>()
             };
-            let (a, b) = (render_annotations(a), render_annotations(b));
+            let a = render_annotations(a);
+            let b = render_annotations(b);
             if a == b { Ok(()) } else { Err(format!("annotations differ:\n  {a:?}\n  {b:?}")) }
         }
         (a, b) => {

@@ -54,7 +54,8 @@ fn forwarded_scrapes(sink: &Sink, path: &str) -> Vec<i64> {
 #[test]
 fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (stubs, sink) = (Stubs::start()?, Sink::start()?);
+    let stubs = Stubs::start()?;
+    let sink = Sink::start()?;
     let config = write_config(dir.path(), &stubs, &["a", "b"], &format!("http://{}/write", sink.address))?;
     let queue = format!("--storage.agent.path={}", dir.path().join("agent").display());
     let flags = ["--agent", &config, &queue];
@@ -70,7 +71,8 @@ fn an_agent_loses_nothing_through_an_endpoint_outage_and_a_kill() -> Result<()> 
 
     // During an endpoint outage, samples are queued on disk and survive a kill.
     sink.respond_with(503);
-    let (scrapes_before, rejected_before) = (stubs.scrapes().len(), sink.record().rejected);
+    let scrapes_before = stubs.scrapes().len();
+    let rejected_before = sink.record().rejected;
     agent.eventually(TIMEOUT, "more scrapes and rejected requests", |_| {
         Ok((stubs.scrapes().len() > scrapes_before + 30 && sink.record().rejected > rejected_before + 3)
             .then_some(()))
@@ -216,7 +218,8 @@ fn samples_acknowledged_by_an_agent_survive_a_power_cut() -> Result<()> {
     }
 
     let dir = tempfile::tempdir()?;
-    let (stubs, sink) = (Stubs::start()?, Sink::start()?);
+    let stubs = Stubs::start()?;
+    let sink = Sink::start()?;
     sink.respond_with(503);
     let config = write_config(dir.path(), &stubs, &["a"], &format!("http://{}/write", sink.address))?;
     let mut disk = Disk::new(256)?;

@@ -14,7 +14,8 @@ use tests::three;
 /// Starts three nodes. Each has a separate configuration directory with `files` and its entry of
 /// `configs` as `prometheus.yml`.
 fn start_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str; 3]) -> Result<Vec<Node>> {
-    let (mut nodes, mut join) = (Vec::new(), None);
+    let mut nodes = Vec::new();
+    let mut join = None;
     for (name, config) in ["a", "b", "c"].into_iter().zip(configs) {
         let dir = root.join(format!("{name}-config"));
         std::fs::create_dir(&dir)?;
@@ -44,7 +45,8 @@ fn wait_for_banner(node: &mut Node, text: &str) -> Result<()> {
 
 #[test]
 fn the_alerting_lease_goes_to_the_node_with_the_file_and_the_difference_is_drift() -> Result<()> {
-    let (root, receivers) = (tempfile::tempdir()?, Receivers::start()?);
+    let root = tempfile::tempdir()?;
+    let receivers = Receivers::start()?;
     let alertmanager = format!(
         "route: {{receiver: r, group_wait: 0s}}\nreceivers: [{{name: r, webhook_configs: [{{url: 'http://{}/r'}}]}}]",
         receivers.address

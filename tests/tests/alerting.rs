@@ -388,11 +388,9 @@ fn isobar_alert_supports_amtool_commands_and_extensions() -> Result<()> {
 fn self_monitoring_alerts_have_runbooks_and_use_documented_metrics() -> Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |path: &str| std::fs::read_to_string(root.join(path)).with_context(|| path.to_owned());
-    let (rules, runbooks, metrics) = (
-        read("deploy/rules/isobar.yml")?,
-        read("docs/operate/runbooks.md")?,
-        read("docs/reference/metrics.md")?,
-    );
+    let rules = read("deploy/rules/isobar.yml")?;
+    let runbooks = read("docs/operate/runbooks.md")?;
+    let metrics = read("docs/reference/metrics.md")?;
 
     let mut alerts = 0;
     for line in rules.lines() {
@@ -541,7 +539,8 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
             Ok(receivers.find_body("/pager", |body| alert_name(body).starts_with(&format!("Burst{round}x"))))
         })?;
 
-        let (name, dead) = (names.remove(holder), nodes.remove(holder));
+        let name = names.remove(holder);
+        let dead = nodes.remove(holder);
         dead.kill()?;
         // Resend the alerts, as Prometheus does. The request blocks until another node holds the
         // lease.
@@ -652,7 +651,8 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
     }
 
     let binary = found.map_err(anyhow::Error::msg)?;
-    let (ours, theirs) = (Receivers::start()?, Receivers::start()?);
+    let ours = Receivers::start()?;
+    let theirs = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let node = start_node(dir.path(), NO_RULES, &complex_config(&ours.address))?;
 
@@ -747,7 +747,8 @@ fn notifications_match_debians_alertmanager() -> Result<()> {
                 && normalized_notifications(&theirs).len() >= count)
                 .then_some(()))
         })?;
-        let (ours, theirs) = (normalized_notifications(&ours), normalized_notifications(&theirs));
+        let ours = normalized_notifications(&ours);
+        let theirs = normalized_notifications(&theirs);
         ensure!(ours == theirs, "{description}: ours\n{}\ntheirs\n{}", ours.join("\n"), theirs.join("\n"));
         Ok(())
     };

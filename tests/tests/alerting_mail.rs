@@ -115,7 +115,8 @@ fn email_is_sent_over_tls_with_a_client_certificate() -> Result<()> {
     let received = Arc::clone(&mails);
     std::thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            let (config, received) = (Arc::clone(&config), Arc::clone(&received));
+            let config = Arc::clone(&config);
+            let received = Arc::clone(&received);
             // The thread ends with an error if the sender is rejected.
             std::thread::spawn(move || serve_smtp_session(stream, config, &received));
         }

@@ -284,7 +284,8 @@ fn listed_alerts(node: &Node) -> Result<BTreeSet<String>> {
 
 fn check_quorum_loss(holder_survives: bool) -> Result<()> {
     const QUORUM_LOST: &str = "IsobarQuorumLost";
-    let (receivers, dir) = (Receivers::start()?, tempfile::tempdir()?);
+    let receivers = Receivers::start()?;
+    let dir = tempfile::tempdir()?;
     let config = write_config_with_external_alertmanager(
         dir.path(),
         &receivers.address,
@@ -359,7 +360,8 @@ fn a_node_without_the_lease_reports_a_lost_quorum_and_nothing_is_resolved() -> R
 
 #[test]
 fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
-    let (receivers, dir) = (Receivers::start()?, tempfile::tempdir()?);
+    let receivers = Receivers::start()?;
+    let dir = tempfile::tempdir()?;
     receivers.set_behavior(EXTERNAL_ALERTS_PATH, ReceiverBehavior::Rejects("Rejected"));
     // Each group has an alert that is too large for any receiver, one that the external
     // Alertmanager rejects, and a valid one. So nodes without the lease also evaluate all three
@@ -406,7 +408,8 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
 
 #[test]
 fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
-    let (receivers, dir) = (Receivers::start()?, tempfile::tempdir()?);
+    let receivers = Receivers::start()?;
+    let dir = tempfile::tempdir()?;
     let config = write_config_with_external_alertmanager(dir.path(), &receivers.address, "groups: []")?;
     let flags = [config.as_str(), "--cluster.shards=1"];
     three::start(dir.path(), &flags)?.0.into_iter().try_for_each(Node::kill)?;

@@ -70,7 +70,8 @@ fn get_request(path: &str) -> Request {
 }
 
 fn promql_cases() -> Vec<Case> {
-    let (now, before) = (1_700_000_000, 1_699_990_000);
+    let now = 1_700_000_000;
+    let before = 1_699_990_000;
     let span = format!("start={before}&end={now}&step=1");
     vec![
         invalid_query_case("PromQL: empty", "", "no expression found in input"),

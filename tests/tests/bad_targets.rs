@@ -102,7 +102,9 @@ fn start_target(target: &Target) -> Result<String> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?.to_string();
     let head = format!("HTTP/1.1 200 OK\r\n{}connection: close\r\n\r\n", target.headers);
-    let (body, repetitions, is_numbered) = (target.body.clone(), target.repetitions, target.repetitions > 1);
+    let body = target.body.clone();
+    let repetitions = target.repetitions;
+    let is_numbered = target.repetitions > 1;
 
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
@@ -174,8 +176,8 @@ fn hostile_targets_fail_only_their_own_scrapes() -> Result<()> {
         let active_target =
             response["activeTargets"].as_array().into_iter().flatten().find(|t| t["scrapePool"] == *pool);
         let active_target = active_target.with_context(|| format!("no target of {pool}"))?;
-        let (error, health) =
-            (active_target["lastError"].as_str().unwrap_or(""), active_target["health"].as_str());
+        let error = active_target["lastError"].as_str().unwrap_or("");
+        let health = active_target["health"].as_str();
         let is_expected =
             if target.error.is_empty() { error.is_empty() } else { error.contains(target.error) };
         if !is_expected || health != Some(if target.error.is_empty() { "up" } else { "down" }) {

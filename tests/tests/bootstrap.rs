@@ -12,7 +12,8 @@ fn relay_with_delay(listener: &TcpListener, target: &str, delay: Duration) -> Re
     for client in listener.incoming() {
         #[allow(clippy::disallowed_methods, reason = "the delay is the fault")]
         std::thread::sleep(delay);
-        let (client, server) = (client?, TcpStream::connect(target)?);
+        let client = client?;
+        let server = TcpStream::connect(target)?;
         for (mut from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
             std::thread::spawn(move || std::io::copy(&mut from, &mut to).and(to.shutdown(Shutdown::Write)));
         }

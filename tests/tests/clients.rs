@@ -35,7 +35,8 @@ fn start_node_with_data(dir: &Path, flags: &[&str]) -> Result<(Node, i64)> {
 
 fn run_command(program: &str, dir: &Path, args: &[&str]) -> Result<String> {
     let output = Command::new(program).args(args).current_dir(dir).output()?;
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let out = String::from_utf8_lossy(&output.stdout);
+    let err = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{args:?}: {}: {out}{err}", output.status);
     Ok(out.into_owned())
 }
@@ -59,7 +60,8 @@ fn debians_promtool_runs_queries_and_fetches_debug_data() -> Result<()> {
         &["query", "instant", &time_flag, &server, "seen{instance=\"a\"}"],
     )?;
     ensure!(instant.starts_with("seen{instance=\"a\", job=\"client\"} => 19.66"), "{instant}");
-    let (start, stop) = (format!("--start={}", end - 60), format!("--end={end}"));
+    let start = format!("--start={}", end - 60);
+    let stop = format!("--end={end}");
     let range = run_command(
         &promtool,
         dir.path(),
@@ -276,7 +278,8 @@ fn a_prometheus_reads_back_through_remote_read_and_federates() -> Result<()> {
     let (_peer, address) = start_prometheus(&binary, dir.path(), &config)?;
 
     // Samples from before Prometheus started can only come from remote read.
-    let (start, stop) = (end - 590, end - 120);
+    let start = end - 590;
+    let stop = end - 120;
     let ours = query_range(&node.address, "seen", start, stop)?;
     let theirs = node.eventually(TIMEOUT, "remote read", |_| {
         let found = query_range(&address, "seen", start, stop)?;
@@ -333,7 +336,8 @@ fn queries_are_logged_listed_and_reported_after_a_crash() -> Result<()> {
     let path =
         format!("/api/v1/query_range?query={}&start={}&end={end}&step=1", percent_encode(slow), end - 10_000);
     let spawn_slow_query = |node: &Node| {
-        let (address, path) = (node.address.clone(), path.clone());
+        let address = node.address.clone();
+        let path = path.clone();
         std::thread::spawn(move || Client::new(&address).request("GET", &path, &[], &[]))
     };
     // A query is listed on arrival, but recorded for the next start only just before its
@@ -465,7 +469,8 @@ fn an_address_without_a_host_listens_on_ipv4_and_ipv6() -> Result<()> {
     let mut node = Node::spawn_with_options(&dir.path().join("data"), &[], &launch)?;
     node.wait_for_log("ready to serve")?;
 
-    let (pid, working_dir) = (node.pid().to_string(), dir.path());
+    let pid = node.pid().to_string();
+    let working_dir = dir.path();
     for host in ["127.0.0.1", "[::1]", "localhost"] {
         let url = format!("http://{host}:9090/-/healthy");
         let response =

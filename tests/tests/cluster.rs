@@ -16,7 +16,8 @@ const FLAGS: &[&str] = &["--cluster.shards=3", "--web.enable-admin-api"];
 fn send_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<Duration> {
     let target = writer.acked_rounds() + count;
     let clock = SystemClock::new();
-    let (mut last_ack, mut longest_gap) = (Duration::ZERO, Duration::ZERO);
+    let mut last_ack = Duration::ZERO;
+    let mut longest_gap = Duration::ZERO;
 
     while writer.acked_rounds() < target {
         let before = writer.acked_rounds();

@@ -161,8 +161,10 @@ fn every_kind_reads_the_same_from_every_node() -> Result<()> {
         nodes[0].client().request("POST", "/api/v1/otlp/v1/metrics", &json, otlp_request(base).as_bytes())?;
     ensure!((status, &*text) == (200, b"{}"), "{status} {}", String::from_utf8_lossy(&text));
 
-    let (from, end) = ((base - 60_000) / 1_000, base / 1_000);
-    let (span, all_series) = (format!("start={from}&end={end}"), percent_encode("{__name__=~\".+\"}"));
+    let from = (base - 60_000) / 1_000;
+    let end = base / 1_000;
+    let span = format!("start={from}&end={end}");
+    let all_series = percent_encode("{__name__=~\".+\"}");
     let kinds = percent_encode("{job=\"kinds\"}");
 
     // Each entry has a path, a JSON pointer into the response, and the minimum number of items

@@ -91,7 +91,8 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
     let restored_flags = ["--config.file=/dev/null", "--cluster.name=eu", "--node.name=copy", ADMIN];
     let (mut restored, _) = tests::cluster::spawn(&snapshot_dir, &restored_flags.map(str::to_owned))?;
     restored.wait_until_ready()?;
-    let (original_status, restored_status) = (fetch_status(&nodes[0])?, fetch_status(&restored)?);
+    let original_status = fetch_status(&nodes[0])?;
+    let restored_status = fetch_status(&restored)?;
     ensure!(
         restored_status["id"] != original_status["id"]
             && restored_status["node"] != original_status["members"][1]["node"],
@@ -106,8 +107,8 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
 
     let check_same_samples = |restored: &Node, original: &Node| -> Result<()> {
         for (writer, last) in &before {
-            let (found, expected) =
-                (writer_samples(restored, *writer, *last)?, writer_samples(original, *writer, *last)?);
+            let found = writer_samples(restored, *writer, *last)?;
+            let expected = writer_samples(original, *writer, *last)?;
             let series = found.as_array().map_or(0, Vec::len);
             let is_complete = found.as_array().is_some_and(|is_complete| {
                 is_complete

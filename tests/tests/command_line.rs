@@ -80,7 +80,8 @@ fn every_command_authenticates_with_the_common_flags_and_its_legacy_flags() -> R
 #[test]
 fn a_node_logs_its_settings_and_takes_flags_from_the_configuration_file() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (file, data) = (dir.path().join("prometheus.yml"), dir.path().join("data"));
+    let file = dir.path().join("prometheus.yml");
+    let data = dir.path().join("data");
     std::fs::write(&file, "isobar: {cluster: {shards: 3}, query: {max_text_bytes: 20, timeout: 7s}}")?;
     let mut node = Node::start(&data, &["--query.timeout=9s"])?;
 

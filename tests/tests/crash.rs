@@ -120,7 +120,8 @@ fn a_power_cut_loses_nothing_acknowledged() -> Result<()> {
         }
         check_writers(&node, &writers)?;
 
-        let (pid, cut) = (node.pid(), &disk);
+        let pid = node.pid();
+        let cut = &disk;
         run_write_load(&mut writers, &node.address.clone(), |acked| {
             acked == cut_after && cut.cut_power(pid).is_err()
         });

@@ -32,7 +32,8 @@ const READ_INTERVAL: Duration = Duration::from_millis(100);
 fn run_command(command: &mut Command) -> Result<String> {
     let output = command.output().with_context(|| format!("running {command:?}"))?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    let stdout = text(&output.stdout);
+    let stderr = text(&output.stderr);
     ensure!(output.status.success(), "{stdout}\n{stderr}");
     Ok(stdout)
 }
@@ -131,7 +132,8 @@ impl Pods {
 
     /// Creates the files, arguments and volume that the chart and the kubelet provide to a pod.
     fn prepare_pod(&self, index: usize) -> Result<()> {
-        let (dir, pod) = (self.pod_dir(index)?, &self.rendered[index]);
+        let dir = self.pod_dir(index)?;
+        let pod = &self.rendered[index];
         let files = dir.join("files");
         for (path, text) in pod["files"].as_object().context("files")? {
             let file = files.join(path.trim_start_matches('/'));
@@ -174,7 +176,8 @@ impl Pods {
     fn write_hosts_files(&self) -> Result<()> {
         let mut names = "127.0.0.1 localhost\n".to_owned();
         for index in 0..self.host_bytes.len() {
-            let (pod, ip) = (self.pod_name(index)?, self.pod_ip(index));
+            let pod = self.pod_name(index)?;
+            let ip = self.pod_ip(index);
             names += &match self.rendered[index]["service"].as_str() {
                 Some(service) => format!("{ip} {pod}.{service} {pod} {service}\n"),
                 None => format!("{ip} {pod}\n"),

@@ -104,9 +104,13 @@ fn env_number(name: &str, default: u64) -> u64 {
 
 #[test]
 fn random_distributed_queries_match_local_evaluation() {
-    let (count, first_seed) = (env_number("ISOBAR_QUERIES", 300), env_number("ISOBAR_SEED", 1));
+    let count = env_number("ISOBAR_QUERIES", 300);
+    let first_seed = env_number("ISOBAR_SEED", 1);
     let queries_per_data_set = 100;
-    let (mut failed_alike, mut pushed, mut empty, mut mismatches) = (0, 0, 0, Vec::new());
+    let mut failed_alike = 0;
+    let mut pushed = 0;
+    let mut empty = 0;
+    let mut mismatches = Vec::new();
 
     for block in 0..count.div_ceil(queries_per_data_set) {
         let seed = first_seed + block;

@@ -56,7 +56,8 @@ fn round_trip_through_promtool(
     for line in run("tsdb dump blocks")?.lines() {
         let mut words = line.rsplitn(3, ' ');
         let mut word = || words.next().with_context(|| line.to_owned());
-        let (timestamp, value) = (word()?.parse()?, word()?.parse::<f64>()?);
+        let timestamp = word()?.parse()?;
+        let value = word()?.parse::<f64>()?;
         let labels = promql::parse_metric(word()?, &promql::ParseOptions::default());
         let labels = labels.map_err(|error| anyhow::anyhow!("{line}: {error}"))?;
         found

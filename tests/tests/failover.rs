@@ -101,7 +101,8 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
 
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let failed_at_ms = AtomicUsize::new(usize::MAX);
-    let (warmed_up, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let warmed_up = AtomicUsize::new(0);
+    let stop = AtomicBool::new(false);
     let measured = std::thread::scope(|scope| -> Result<Vec<Duration>> {
         let probes: Vec<_> = led_shards
             .iter()
@@ -109,7 +110,10 @@ fn measure_failover(cluster: &mut Cluster, fault: LeaderFault, first_id: u64) ->
             .map(|(number, shard)| {
                 let instance = find_instance_in_shard(*shard);
                 let address = &cluster.addresses[others[number % others.len()]];
-                let (clock, failed_at_ms, warmed_up, stop) = (&clock, &failed_at_ms, &warmed_up, &stop);
+                let clock = &clock;
+                let failed_at_ms = &failed_at_ms;
+                let warmed_up = &warmed_up;
+                let stop = &stop;
                 scope.spawn(move || -> Result<Duration> {
                     let mut writer = Writer::with_instances(
                         first_id + number as u64,
@@ -441,7 +445,9 @@ fn no_leadership_changes_while_all_cores_are_busy() -> Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let instances: Vec<String> =
         all_shards().into_iter().map(find_instance_in_shard).collect::<Result<_>>()?;
-    let (mut id, mut acked, mut slowest) = (0, 0, Duration::ZERO);
+    let mut id = 0;
+    let mut acked = 0;
+    let mut slowest = Duration::ZERO;
 
     // A writer supports a limited number of rounds, so each call uses a new one. Rounds go to the
     // nodes in turn, and none may be rejected.

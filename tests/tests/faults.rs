@@ -262,7 +262,11 @@ fn soak() -> Result<()> {
     let clock = SystemClock::new();
     let mut random = Random::new(seed);
     let mut fault_effects: BTreeMap<Fault, u64> = BTreeMap::new();
-    let (mut acked, mut samples, mut reads, mut leader_changes, mut episodes) = (0, 0, 0, 0, 0);
+    let mut acked = 0;
+    let mut samples = 0;
+    let mut reads = 0;
+    let mut leader_changes = 0;
+    let mut episodes = 0;
     let mut remaining: Vec<Fault> = Vec::new();
 
     for number in 0_u64.. {

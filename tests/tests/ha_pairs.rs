@@ -37,7 +37,8 @@ fn query(node: &Node, tenant: &str, expression: &str) -> Result<Vec<Value>> {
 fn shift_timestamps(message: &mut [u8], depth: usize, shift: i64) {
     let mut offset = 0;
     while offset < message.len() {
-        let (field, wire_type) = (message[offset] >> 3, message[offset] & 7);
+        let field = message[offset] >> 3;
+        let wire_type = message[offset] & 7;
         offset += 1;
         if wire_type == 1 {
             offset += 8;
@@ -82,7 +83,9 @@ impl Replica {
         skew_ms: i64,
     ) -> Result<Self> {
         let is_cut_off = Arc::new(AtomicBool::new(false));
-        let (cut_off, nodes, next_node) = (Arc::clone(&is_cut_off), nodes.to_vec(), AtomicUsize::new(0));
+        let cut_off = Arc::clone(&is_cut_off);
+        let nodes = nodes.to_vec();
+        let next_node = AtomicUsize::new(0);
         let balancer = start_mock_server(move |_, compressed| {
             if cut_off.load(Ordering::Relaxed) {
                 return (503, "cut off".into());
@@ -193,7 +196,8 @@ fn timed_pairs_of_prometheus_servers_lose_and_duplicate_nothing_under_faults() -
         return Ok(());
     }
 
-    let (binary, dir) = (binary.map_err(anyhow::Error::msg)?, tempfile::tempdir()?);
+    let binary = binary.map_err(anyhow::Error::msg)?;
+    let dir = tempfile::tempdir()?;
     let mut cluster =
         Cluster::start(Options { flags: vec!["--tenancy.enabled".into()], ..Options::new(37) })?;
     for i in 0..3 {

@@ -105,7 +105,8 @@ fn a_pair_is_deduplicated_behind_a_prometheus() -> Result<()> {
     if !tests::tier("peers", binary.clone().err()) {
         return Ok(());
     }
-    let (binary, directory) = (binary.map_err(anyhow::Error::msg)?, tempfile::tempdir()?);
+    let binary = binary.map_err(anyhow::Error::msg)?;
+    let directory = tempfile::tempdir()?;
     let mut store = start_store(directory.path())?;
     let relay_dir = directory.path().join("relay");
     let (_process, relay) = start_prometheus(&binary, &relay_dir, "--web.enable-lifecycle")?;

@@ -85,7 +85,8 @@ impl Corruption {
 }
 
 fn send_rounds(writer: &mut Writer, node: &Node, count: usize) -> Result<()> {
-    let (clock, target) = (SystemClock::new(), writer.acked_rounds() + count);
+    let clock = SystemClock::new();
+    let target = writer.acked_rounds() + count;
     while writer.acked_rounds() < target || writer.unknown_round_count() > 0 {
         // The writer records a failed round as unknown and retries it.
         let _ = writer.send_or_retry(&node.address);

@@ -24,7 +24,8 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
         return Ok(());
     }
 
-    let (mut disk, history) = (Disk::new(1024)?, History::new(8));
+    let mut disk = Disk::new(1024)?;
+    let history = History::new(8);
     let data = disk.mount_point().join("data");
     let node = Node::start(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS, OLD_FORMAT])?;
     history.write(&node)?;
@@ -57,7 +58,8 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
 
 #[test]
 fn the_new_format_waits_for_all_nodes_and_then_replicas_have_the_same_files() -> Result<()> {
-    let (dir, history) = (tempfile::tempdir()?, History::new(3));
+    let dir = tempfile::tempdir()?;
+    let history = History::new(3);
     let (mut nodes, mut address) = three::start(dir.path(), &[TWO_SHARDS, OLD_FORMAT])?;
     history.write(&nodes[0])?;
     let before = history.query_results(&nodes[0])?;
@@ -102,8 +104,10 @@ fn the_new_format_waits_for_all_nodes_and_then_replicas_have_the_same_files() ->
 
 #[test]
 fn longer_retention_rules_apply_immediately_and_shorter_ones_after_the_delay() -> Result<()> {
-    let (dir, history) = (tempfile::tempdir()?, History::new(8));
-    let (data, config) = (dir.path().join("data"), dir.path().join("config.yml"));
+    let dir = tempfile::tempdir()?;
+    let history = History::new(8);
+    let data = dir.path().join("data");
+    let config = dir.path().join("config.yml");
     let initial_rules = "{tenant: other, time: 1d}, {match: '{job=\"history\"}', time: 30d}";
     std::fs::write(&config, format!("isobar: {{retention: [{initial_rules}]}}"))?;
     let file = format!("--config.file={}", config.display());

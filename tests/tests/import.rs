@@ -57,15 +57,16 @@ fn timestamps_with_value(stored: &Contents, labels: &[(&str, &str)], value: f64)
 #[test]
 fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed() -> Result<()> {
     let Some(binary) = peer_binary("prometheus") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms() - 4 * HOUR);
+    let dir = tempfile::tempdir()?;
+    let start = recent_midnight_ms() - 4 * HOUR;
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
     let expected = history::read_prometheus_contents(&prometheus)?;
     drop(prometheus);
 
     let mut cluster = Cluster::start(Options::new(1))?;
     let (leader, other) = cluster.most_and_least_leading_nodes()?;
-    let (server, args) =
-        (cluster.addresses[leader].clone(), ["--progress-file=progress", path_str(&snapshot)?]);
+    let server = cluster.addresses[leader].clone();
+    let args = ["--progress-file=progress", path_str(&snapshot)?];
     let log = || std::fs::read_to_string(dir.path().join("log"));
     let spawn = || -> Result<ChildGuard> {
         let file = std::fs::File::create(dir.path().join("log"))?;
@@ -136,10 +137,12 @@ fn blocks_are_equal_bit_for_bit_although_the_importer_and_the_leader_are_killed(
 #[test]
 fn imports_remote_reads_start_timestamps_and_history_older_than_live_samples() -> Result<()> {
     let Some(binary) = peer_binary("prometheus") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms() - 4 * HOUR);
+    let dir = tempfile::tempdir()?;
+    let start = recent_midnight_ms() - 4 * HOUR;
     let (prometheus, snapshot) = history::prometheus_with_blocks(&binary, dir.path(), start)?;
-    let (dir, snapshot, expected) =
-        (dir.path(), path_str(&snapshot)?, history::read_prometheus_contents(&prometheus)?);
+    let dir = dir.path();
+    let snapshot = path_str(&snapshot)?;
+    let expected = history::read_prometheus_contents(&prometheus)?;
     let counts = [
         format!("series:        {}\n", expected.len()),
         format!("samples:       {},", count_samples(&expected)),
@@ -200,7 +203,8 @@ fn serve_samples(bodies: Vec<Vec<u8>>) -> Result<String> {
     let url = format!("http://{}/read", listener.local_addr()?);
     std::thread::spawn(move || -> Result<()> {
         for (stream, body) in listener.incoming().zip(bodies.iter().cycle()) {
-            let (mut stream, mut length) = (BufReader::new(stream?), 0);
+            let mut stream = BufReader::new(stream?);
+            let mut length = 0;
             for line in stream.by_ref().lines().map_while(Result::ok).take_while(|line| !line.is_empty()) {
                 length = line.strip_prefix("content-length: ").map_or(Ok(length), str::parse)?;
             }
@@ -220,7 +224,8 @@ fn serve_samples(bodies: Vec<Vec<u8>>) -> Result<String> {
 #[test]
 fn imports_an_unstreamed_remote_read_with_external_labels_in_small_requests() -> Result<()> {
     let Some(binary) = peer_binary("prometheus") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms());
+    let dir = tempfile::tempdir()?;
+    let start = recent_midnight_ms();
     let config = "global: {external_labels: {replica: a}}";
     let prometheus = Prometheus::start(&binary, &dir.path().join("source"), config, &[])?;
     history::send_history(&prometheus.address, start, "plain", 0..120)?;
@@ -304,7 +309,8 @@ fn a_remote_read_with_a_corrupt_window_writes_nothing() -> Result<()> {
 #[test]
 fn imports_thanos_and_mimir_blocks() -> Result<()> {
     let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms());
+    let dir = tempfile::tempdir()?;
+    let start = recent_midnight_ms();
     let (dir, bucket) = (dir.path(), dir.path().join("bucket"));
     let thanos =
         |labels: Value, resolution: i64| json!({"labels": labels, "downsample": {"resolution": resolution}});
@@ -467,8 +473,8 @@ fn live_writes_of_the_other_replica_are_kept_and_reported_and_nothing_is_forward
     };
     // The live replica scrapes at other times than the imported one, but evaluates rules at the
     // same times.
-    let (scraped, evaluated) =
-        (minute_timestamps(start + 20_000, 200, 400), minute_timestamps(start, 201, 400));
+    let scraped = minute_timestamps(start + 20_000, 200, 400);
+    let evaluated = minute_timestamps(start, 201, 400);
     write_live("up", &scraped)?;
     write_live("recorded", &evaluated)?;
 
@@ -509,7 +515,8 @@ fn live_writes_of_the_other_replica_are_kept_and_reported_and_nothing_is_forward
 #[test]
 fn retention_passwords_the_wal_and_rejected_series_are_reported() -> Result<()> {
     let Some(promtool) = peer_binary("promtool") else { return Ok(()) };
-    let (dir, start) = (tempfile::tempdir()?, recent_midnight_ms());
+    let dir = tempfile::tempdir()?;
+    let start = recent_midnight_ms();
     let (dir, data) = (dir.path(), dir.path().join("data"));
     create_block_with_promtool(
         &promtool,

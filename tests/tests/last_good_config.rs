@@ -26,8 +26,8 @@ fn is_config_loaded(node: &Node) -> Result<bool> {
 fn invalid_files_do_not_keep_a_storage_node_from_starting() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let write = |(name, text): (&str, &str)| std::fs::write(dir.path().join(name), text);
-    let (data, file) =
-        (dir.path().join("data"), format!("--config.file={}/prometheus.yml", dir.path().display()));
+    let data = dir.path().join("data");
+    let file = format!("--config.file={}/prometheus.yml", dir.path().display());
     let flags = [&file, "--config.auto-reload", "--config.auto-reload-interval=100ms"];
 
     FILES.into_iter().try_for_each(write)?;

@@ -106,7 +106,8 @@ fn start_prometheus(
     std::fs::write(dir.join("rules/shop.yml"), RULES)?;
     std::fs::write(dir.join("prometheus.yml"), config)?;
 
-    let (mut history, now) = (String::new(), now_ms());
+    let mut history = String::new();
+    let now = now_ms();
     for series in 0..4 {
         for ms in (now - HISTORY_MS..now).step_by(5000) {
             let (name, labels, value) = exposed_samples(ms)[series];
@@ -143,7 +144,8 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         return Ok(());
     }
 
-    let (binaries, temp_dir) = (binaries.map_err(anyhow::Error::msg)?, tempfile::tempdir()?);
+    let binaries = binaries.map_err(anyhow::Error::msg)?;
+    let temp_dir = tempfile::tempdir()?;
     let dir = temp_dir.path();
     std::fs::create_dir(dir.join("bin"))?;
     std::os::unix::fs::symlink(binary_path(), dir.join("bin/isobar"))?;
@@ -162,7 +164,8 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
          static_configs: [{{targets: ['{target}']}}]\n"
     );
 
-    let (pair, old_alertmanager) = ([("a", free_address()?), ("b", free_address()?)], free_address()?);
+    let pair = [("a", free_address()?), ("b", free_address()?)];
+    let old_alertmanager = free_address()?;
     let mut running = Vec::new();
     for (name, address) in &pair {
         running.push(start_prometheus(&binaries, &dir.join(name), address, &target, &job)?);
@@ -194,7 +197,8 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
         wait_for_result(address, "up == 1", None)?;
     }
 
-    let (live_ms, past_ms) = (now_ms(), Some(now_ms() - HISTORY_MS / 2));
+    let live_ms = now_ms();
+    let past_ms = Some(now_ms() - HISTORY_MS / 2);
     let text = std::fs::read_to_string(script_path("../docs/get-started/migrate/prometheus.md"))?
         .replace("isobar:9090", isobar)
         .replace("prometheus:9090", &pair[0].1)
@@ -219,7 +223,8 @@ fn the_prometheus_guide_migrates_an_ha_pair_and_rolls_back() -> Result<()> {
 
     // 2. Historical data, by both methods, and 3. Compare, which must first detect that the history
     //    is missing.
-    let ([import, region], [compare]) = (guide.code_blocks_of_step(2)?, guide.code_blocks_of_step(3)?);
+    let [import, region] = guide.code_blocks_of_step(2)?;
+    let [compare] = guide.code_blocks_of_step(3)?;
     let (is_equal, output) = guide.run_commands(&compare)?;
     assert!(!is_equal && output.contains("orders_total"), "{output}");
 

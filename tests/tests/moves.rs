@@ -30,7 +30,8 @@ fn start_four_nodes(dir: &Path) -> Result<Vec<Node>> {
 /// Writes to `address` until `stop` is set. Returns the longest time without an acknowledgement.
 fn write_until_stopped(writer: &mut Writer, address: &str, stop: &AtomicBool) -> Duration {
     let clock = SystemClock::new();
-    let (mut last_ack, mut longest) = (Duration::ZERO, Duration::ZERO);
+    let mut last_ack = Duration::ZERO;
+    let mut longest = Duration::ZERO;
     while !stop.load(Ordering::Relaxed)
         || writer.unknown_round_count() > 0 && clock.monotonic_time() < CLUSTER_TIMEOUT
     {
@@ -47,7 +48,8 @@ fn write_until_stopped(writer: &mut Writer, address: &str, stop: &AtomicBool) ->
 
 /// Writes until `count` more rounds are acknowledged.
 fn write_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<()> {
-    let (clock, target) = (SystemClock::new(), writer.acked_rounds() + count);
+    let clock = SystemClock::new();
+    let target = writer.acked_rounds() + count;
     while writer.acked_rounds() < target || writer.unknown_round_count() > 0 {
         let _ = writer.send_or_retry(address);
         ensure!(

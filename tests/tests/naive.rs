@@ -35,7 +35,8 @@ fn first_difference(
     actual: &BTreeMap<LabelMap, Vec<(i64, f64)>>,
 ) -> Option<String> {
     if !expected.keys().eq(actual.keys()) {
-        let (e, a): (Vec<_>, Vec<_>) = (expected.keys().collect(), actual.keys().collect());
+        let e: Vec<_> = expected.keys().collect();
+        let a: Vec<_> = actual.keys().collect();
         return Some(format!("series:\n  naive  {e:?}\n  engine {a:?}"));
     }
     expected.iter().zip(actual.values()).find_map(|((labels, e), a)| {
@@ -51,9 +52,12 @@ fn env_number(name: &str, default: u64) -> u64 {
 
 #[test]
 fn the_engine_agrees_with_the_naive_evaluator() {
-    let (count, first_seed) = (env_number("ISOBAR_QUERIES", 500), env_number("ISOBAR_SEED", 1));
+    let count = env_number("ISOBAR_QUERIES", 500);
+    let first_seed = env_number("ISOBAR_SEED", 1);
     let queries_per_dataset = 100;
-    let (mut failed, mut empty, mut mismatches) = (0, 0, Vec::new());
+    let mut failed = 0;
+    let mut empty = 0;
+    let mut mismatches = Vec::new();
 
     for block in 0..count.div_ceil(queries_per_dataset) {
         let seed = first_seed + block;

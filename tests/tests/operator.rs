@@ -28,7 +28,8 @@ fn has_one_rejected_object(node: &Node) -> Result<bool> {
 
 #[test]
 fn objects_are_part_of_the_configuration() -> Result<()> {
-    let (api, stubs) = (MockKubernetes::start()?, Stubs::start()?);
+    let api = MockKubernetes::start()?;
+    let stubs = Stubs::start()?;
     api.add_pod("cart", &stubs.address)?;
     let port: u16 = stubs.address.rsplit_once(':').context("a port")?.1.parse()?;
     let monitor = |interval: &str| {
@@ -39,8 +40,10 @@ fn objects_are_part_of_the_configuration() -> Result<()> {
         operator_object("cart", &json!({"selector": {}, "podMetricsEndpoints": [endpoint]}))
     };
 
-    let (monitors, rules) = (format!("{GROUP}/v1/podmonitors"), format!("{GROUP}/v1/prometheusrules"));
-    let (probes, routes) = (format!("{GROUP}/v1/probes"), format!("{GROUP}/v1alpha1/alertmanagerconfigs"));
+    let monitors = format!("{GROUP}/v1/podmonitors");
+    let rules = format!("{GROUP}/v1/prometheusrules");
+    let probes = format!("{GROUP}/v1/probes");
+    let routes = format!("{GROUP}/v1alpha1/alertmanagerconfigs");
     api.put(&monitors, monitor("1s"));
     api.put("v1/secrets", json!({"metadata": {"namespace": "shop", "name": "login"}, "data": {"user": "dQ==", "password": "cHc="}}));
 

@@ -71,7 +71,8 @@ fn the_sdk_produces_the_same_series_with_every_protocol_and_temporality() -> Res
 
 /// Sends a delta of 5 for a counter and a histogram, and retries as an SDK does.
 fn send_delta(node: &mut Node, timestamp: i64) -> Result<()> {
-    let (start, time) = ((timestamp - 1000) * 1_000_000, timestamp * 1_000_000);
+    let start = (timestamp - 1000) * 1_000_000;
+    let time = timestamp * 1_000_000;
     let sum = json!({"startTimeUnixNano": start, "timeUnixNano": time, "asInt": 5});
     let histogram = json!({"startTimeUnixNano": start, "timeUnixNano": time, "count": 5, "sum": 5,
         "positive": {"offset": timestamp / 1000 % 7, "bucketCounts": [5]}});
@@ -157,7 +158,8 @@ fn equal_deltas_of_twenty_workers_are_counted_from_zero() -> Result<()> {
 
     std::thread::scope(|scope| {
         let spawn = |worker| {
-            let (client, export) = (node.client(), &export);
+            let client = node.client();
+            let export = &export;
             scope.spawn(move || export(worker, client))
         };
         let workers: Vec<_> = (0..20).map(spawn).collect();

@@ -148,7 +148,8 @@ fn every_page_shows_its_content() -> Result<()> {
     })?;
 
     let text = "<img src=x>";
-    let (node, mut browser) = (&nodes[0], Browser::start()?);
+    let node = &nodes[0];
+    let mut browser = Browser::start()?;
     let mut expect_shown =
         |node: &Node, path: &str, expected: &[&str]| expect_page(&mut browser, node, path, expected);
     expect_shown(node, "graph?g0.expr=up&g0.tab=1", &[text, "<b>job</b>", "not active yet"])?;

@@ -42,8 +42,8 @@ fn split_into_ordered_requests(all_series: Vec<Series>) -> Result<Vec<Vec<Series
         // The meaning of `__type__` for matching has changed since Prometheus 3.14.
         series.labels = Labels::from_pairs(series.labels.iter().filter(|(name, _)| *name != "__type__"))?;
 
-        let (mut floats, mut histograms) =
-            (series.samples.into_iter().peekable(), series.histograms.into_iter().peekable());
+        let mut floats = series.samples.into_iter().peekable();
+        let mut histograms = series.histograms.into_iter().peekable();
         for index in 0.. {
             let mut part = Series { labels: series.labels.clone(), ..Series::default() };
             let until = histograms.peek().map_or(i64::MAX, |point| point.0);
@@ -242,10 +242,13 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
     let binary = found.map_err(anyhow::Error::msg)?;
 
     let env_number = |name, default| env_var(name).map_or(Ok(default), |text| text.parse::<u64>());
-    let (count, first_seed) = (env_number("ISOBAR_DIFF_QUERIES", 400)?, env_number("ISOBAR_DIFF_SEED", 1)?);
+    let count = env_number("ISOBAR_DIFF_QUERIES", 400)?;
+    let first_seed = env_number("ISOBAR_DIFF_SEED", 1)?;
     let dir = tempfile::tempdir()?;
     let flags = ["--storage.tsdb.retention.time=0s", FEATURES];
-    let (mut failed, mut empty, mut different) = (0, 0, Vec::new());
+    let mut failed = 0;
+    let mut empty = 0;
+    let mut different = Vec::new();
     let mut explained: BTreeMap<&str, usize> = BTreeMap::new();
 
     for block in 0..count.div_ceil(QUERIES_PER_DATASET) {
@@ -257,7 +260,8 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
 
         let mut random = Random::new(seed);
         let parts = split_into_ordered_requests(series_from_source(&random_series(&mut random))?)?;
-        let (mut ours, mut theirs) = (node.client(), Client::new(&address));
+        let mut ours = node.client();
+        let mut theirs = Client::new(&address);
         for client in [&mut ours, &mut theirs] {
             for part in &parts {
                 let response = send(client, Version::V2, None, &encode_v2(part))?;
@@ -289,7 +293,8 @@ fn random_queries_agree_with_prometheus_3() -> Result<()> {
             };
 
             let form = format!("query={}&{times}", percent_encode(&text));
-            let (a, b) = (run_query(&mut ours, path, &form)?, run_query(&mut theirs, path, &form)?);
+            let a = run_query(&mut ours, path, &form)?;
+            let b = run_query(&mut theirs, path, &form)?;
             failed += usize::from(a.error.is_some());
             empty += usize::from(a.error.is_none() && a.points.is_empty());
             if let Some(difference) = first_difference(&a, &b) {

@@ -54,7 +54,8 @@ fn run_query(
 
 #[test]
 fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
-    let (count, first_seed) = (env_number("ISOBAR_NODES_QUERIES", 300), env_number("ISOBAR_NODES_SEED", 1));
+    let count = env_number("ISOBAR_NODES_QUERIES", 300);
+    let first_seed = env_number("ISOBAR_NODES_SEED", 1);
     let replication_factor = env_number("ISOBAR_NODES_COPIES", 1);
 
     let dir = tempfile::tempdir()?;
@@ -65,7 +66,10 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
     let mut single_client = [single_node.client()];
     let mut clients: Vec<Client> = nodes.iter().map(Node::client).collect();
 
-    let (mut failed, mut empty, mut fragments, mut mismatches) = (0, 0, 0, Vec::new());
+    let mut failed = 0;
+    let mut empty = 0;
+    let mut fragments = 0;
+    let mut mismatches = Vec::new();
     for block in 0..count.div_ceil(QUERIES_PER_DATASET) {
         let seed = first_seed + block;
         let tenant = format!("seed-{seed}");

@@ -299,7 +299,8 @@ fn first_difference(
 
     let no_points = Vec::new();
     for labels in a.keys().chain(b.keys()) {
-        let (a, b) = (a.get(labels).unwrap_or(&no_points), b.get(labels).unwrap_or(&no_points));
+        let a = a.get(labels).unwrap_or(&no_points);
+        let b = b.get(labels).unwrap_or(&no_points);
         let unequal = a.iter().zip(b).find(|(a, b)| a.0 != b.0 || !is_close(a.1, b.1));
         if let Some((a, b)) = unequal {
             return Some(format!("{labels}: ours {a:?}, theirs {b:?}"));
@@ -331,7 +332,8 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
     let features = "--enable-feature=promql-at-modifier,promql-negative-offset";
     let (_peer, address) = start_prometheus(&binary, &dir.path().join("peer"), features)?;
     let node = Node::start(&dir.path().join("data"), &[])?;
-    let (queries, seed) = (env_number("ISOBAR_DIFF_QUERIES", 400), env_number("ISOBAR_DIFF_SEED", 42));
+    let queries = env_number("ISOBAR_DIFF_QUERIES", 400);
+    let seed = env_number("ISOBAR_DIFF_SEED", 42);
     let mut rng = Rng(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
 
     // An hour of data that starts on a full minute and ends a few minutes ago.
@@ -343,7 +345,8 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
         ("Content-Encoding", "snappy"),
         ("X-Prometheus-Remote-Write-Version", "0.1.0"),
     ];
-    let (mut ours, mut theirs) = (node.client(), Client::new(&address));
+    let mut ours = node.client();
+    let mut theirs = Client::new(&address);
     for client in [&mut ours, &mut theirs] {
         let (status, text) = client.request("POST", "/api/v1/write", &headers, &body)?;
         if status >= 300 {
@@ -351,7 +354,10 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
         }
     }
 
-    let (mut equal, mut empty, mut errors, mut different) = (0, 0, 0, Vec::new());
+    let mut equal = 0;
+    let mut empty = 0;
+    let mut errors = 0;
+    let mut different = Vec::new();
     for _ in 0..queries {
         let text = random_query(&mut rng);
         let step = [60, 120][rng.below(2)];
@@ -363,7 +369,8 @@ fn random_queries_agree_with_prometheus_2() -> Result<()> {
             start + 2400
         );
 
-        let (a, b) = (run_query(&mut ours, &path)?, run_query(&mut theirs, &path)?);
+        let a = run_query(&mut ours, &path)?;
+        let b = run_query(&mut theirs, &path)?;
         match first_difference(&a, &b) {
             None => {
                 equal += 1;

@@ -37,7 +37,8 @@ fn run_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>)
         match run(&text) {
             Err(error) => total.failures.push(format!("{name}: {error}")),
             Ok(outcome) => {
-                let (failed, skipped) = (outcome.failures.len(), outcome.skipped.len());
+                let failed = outcome.failures.len();
+                let skipped = outcome.skipped.len();
                 println!("{name}: {} passed, {failed} failed, {skipped} skipped", outcome.passed);
                 total.passed += outcome.passed;
                 total.skipped += skipped;
@@ -54,7 +55,8 @@ fn run_scripts(dir: &Path, mut run: impl FnMut(&str) -> Result<Outcome, String>)
     for reason in reasons.keys() {
         tests::tier("evals", Some(reason.clone()));
     }
-    let (failed, skipped) = (total.failures.len(), total.skipped);
+    let failed = total.failures.len();
+    let skipped = total.skipped;
     println!("{}: {} passed, {failed} failed, {skipped} skipped", dir.display(), total.passed);
     total
 }

@@ -44,7 +44,8 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
         return Ok(());
     }
 
-    let (dir, group) = (tempfile::tempdir()?, Cgroup::with_memory_limit(1 << 30)?);
+    let dir = tempfile::tempdir()?;
+    let group = Cgroup::with_memory_limit(1 << 30)?;
     // Unread query results would exceed the ingest memory limit if they counted towards it.
     let flags = ["--tenancy.enabled", "--ingest.memory-limit=300MiB", "--query.timeout=10m"];
     let mut node = Node::spawn_with_options(&dir.path().join("data"), &flags, &group.launch_options())?;
@@ -76,7 +77,9 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
 
     // A client disconnects once another one has a response too, so the queries take turns while the
     // budget stays full.
-    let (mut responding, mut written, mut peak_query_bytes) = (None, 0, 0.0f64);
+    let mut responding = None;
+    let mut written = 0;
+    let mut peak_query_bytes = 0.0f64;
     let started_at = clock.monotonic_time();
     while clients.len() > 14 || sum_metrics(&node, "prometheus_rule_evaluations_total")? < 3.0 {
         ensure!(clock.monotonic_time() - started_at < TIMEOUT, "{} queries have no response", clients.len());
@@ -88,7 +91,8 @@ fn twenty_large_queries_in_one_gib_do_not_affect_another_tenant() -> Result<()> 
         if let Some(index) =
             clients.iter().position(|client| client.peek(&mut [0; 12]).is_ok_and(|n| n == 12))
         {
-            let (mut client, mut status) = (clients.swap_remove(index), [0; 12]);
+            let mut client = clients.swap_remove(index);
+            let mut status = [0; 12];
             client.read_exact(&mut status)?;
             assert_eq!(String::from_utf8_lossy(&status), "HTTP/1.1 200");
             drop(responding.replace(client));

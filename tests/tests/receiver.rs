@@ -373,11 +373,12 @@ fn headers_select_the_protocol_version() -> Result<()> {
     let node = Node::start(&dir.path().join("data"), &["--config.file=/dev/null"])?;
     let timestamp = SystemClock::new().now_ms() - 10_000;
 
-    let (v1_type, v2_type) =
-        ("application/x-protobuf", "application/x-protobuf;proto=io.prometheus.write.v2.Request");
+    let v1_type = "application/x-protobuf";
+    let v2_type = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
     let compress = |body: &[u8]| snap::raw::Encoder::new().compress_vec(body);
     let series = vec![Series::from_labels(JOB).with_float(timestamp, 1.0)];
-    let (body_1, body_2) = (compress(&encode_v1(&series))?, compress(&encode_v2(&series))?);
+    let body_1 = compress(&encode_v1(&series))?;
+    let body_2 = compress(&encode_v2(&series))?;
     let mut corrupt = body_2.clone();
     corrupt[0] = b'0';
     let post = |headers: &[(&str, &str)], body: &[u8]| {

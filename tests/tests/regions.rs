@@ -209,7 +209,9 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let now = SystemClock::new().now_ms();
     let start_node = |name: &str| start_single_node(dir.path(), name);
-    let (eu, us, reference) = (start_node("eu")?, start_node("us")?, start_node("whole")?);
+    let eu = start_node("eu")?;
+    let us = start_node("us")?;
+    let reference = start_node("whole")?;
     // A region of three nodes, each with a part of the series.
     let flags = ["--cluster.replication-factor=1", "--cluster.shards=6"];
     let (ap, _) = three::start(dir.path(), &flags)?;
@@ -311,7 +313,8 @@ fn other_stores_can_be_regions() -> Result<()> {
     );
 
     let start_node = |name: &str| start_single_node(dir.path(), name);
-    let (isobar, mut reference) = (start_node("own")?, start_node("whole")?);
+    let isobar = start_node("own")?;
+    let mut reference = start_node("whole")?;
     // VictoriaMetrics keeps only fifteen significant digits, so these values have fewer.
     let now = SystemClock::new().now_ms() - 120_000;
     for (store, region) in [&isobar.address, &prometheus_address, &victoria_address].into_iter().zip(REGIONS)

@@ -263,7 +263,8 @@ fn bad_request_cases(now: i64) -> Vec<Case> {
         written: [0; 3],
         stored: &[],
     };
-    let (v1, v2) = (Version::V1, Version::V2);
+    let v1 = Version::V1;
+    let v2 = Version::V2;
     let name: &[u8] = b"__name__";
     let histograms = |label: &'static str, bad: Histogram| {
         let series = [

@@ -35,7 +35,8 @@ fn create_sites(dir: &Path, names: &[&'static str]) -> Result<Vec<Site>> {
 
 impl Site {
     fn spawn(&self, extra_flags: &[&str]) -> Result<Node> {
-        let (name, join) = (format!("--node.name={}", self.name), format!("--cluster.join={}", self.join));
+        let name = format!("--node.name={}", self.name);
+        let join = format!("--cluster.join={}", self.join);
         let mut flags = vec![
             "--config.file=/dev/null",
             "--cluster.name=eu",
@@ -115,7 +116,8 @@ fn a_stale_data_directory_is_detected_and_loses_no_data() -> Result<()> {
     std::fs::remove_dir_all(&sites[1].data)?;
     std::fs::rename(&backup, &sites[1].data)?;
 
-    let (mut b, mut c) = (sites[1].spawn(&[])?, sites[2].spawn(&[])?);
+    let mut b = sites[1].spawn(&[])?;
+    let mut c = sites[2].spawn(&[])?;
     wait_for_blocking_reason(&mut b, "was copied")?;
     let (ready, _) = b.get("/-/ready")?;
     ensure!(ready == 503, "ready: {ready}");

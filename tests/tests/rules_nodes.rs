@@ -81,7 +81,8 @@ fn normalized_rule_groups(node: &Node) -> Result<Vec<Value>> {
 /// one second.
 #[test]
 fn timed_three_nodes_share_groups_and_continue_without_a_gap_when_one_is_killed() -> Result<()> {
-    let (external, unwanted) = (Receivers::start()?, Receivers::start()?);
+    let external = Receivers::start()?;
+    let unwanted = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_config(dir.path(), &external.address, &unwanted.address)?;
     let (mut nodes, _) = three::start(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;

@@ -168,7 +168,8 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
     };
 
     let dir = tempfile::tempdir()?;
-    let (their_alerts, our_alerts) = (Receivers::start()?, Receivers::start()?);
+    let their_alerts = Receivers::start()?;
+    let our_alerts = Receivers::start()?;
     let theirs = dir.path().join("theirs");
     let (process, peer) = start_prometheus(&binary, &theirs, "--enable-feature=remote-write-receiver")?;
     write_config(&theirs, &their_alerts.address)?;
@@ -191,18 +192,20 @@ fn rules_produce_the_same_output_as_prometheus() -> Result<()> {
     // evaluating.
     ensure!(Command::new("kill").args(["-HUP", &process.0.id().to_string()]).status()?.success());
     let compare_outputs = |node: &Node| -> Result<Option<()>> {
-        let (theirs, ours) = (rule_outputs(&peer)?, rule_outputs(&node.address)?);
+        let theirs = rule_outputs(&peer)?;
+        let ours = rule_outputs(&node.address)?;
         ensure!(theirs.len() >= 7 && theirs == ours, "Prometheus: {theirs:#?}\nhere: {ours:#?}");
 
-        let (mut theirs, mut ours) =
-            (get_api_data(&peer, "/api/v1/rules")?, get_api_data(&node.address, "/api/v1/rules")?);
+        let mut theirs = get_api_data(&peer, "/api/v1/rules")?;
+        let mut ours = get_api_data(&node.address, "/api/v1/rules")?;
         remove_volatile_fields(&mut theirs);
         remove_volatile_fields(&mut ours);
         let mut found = Vec::new();
         collect_differences("", &theirs, &ours, &mut found);
         ensure!(found.is_empty(), "{}", found.join("\n"));
 
-        let (theirs, ours) = (received_alerts(&their_alerts), received_alerts(&our_alerts));
+        let theirs = received_alerts(&their_alerts);
+        let ours = received_alerts(&our_alerts);
         ensure!(theirs.len() == 2 && theirs == ours, "Prometheus sent {theirs:#?}\nhere {ours:#?}");
         Ok(Some(()))
     };

@@ -132,8 +132,8 @@ fn find_violations(stubs: &Stubs, stored: &BTreeMap<String, Vec<(i64, usize)>>) 
 
         for pair in samples.windows(2) {
             let [(before, old), (after, new)] = [pair[0], pair[1]];
-            let (elapsed_intervals, owners) =
-                (interval_of(after) - interval_of(before), (scraper_pid(old), scraper_pid(new)));
+            let elapsed_intervals = interval_of(after) - interval_of(before);
+            let owners = (scraper_pid(old), scraper_pid(new));
             if elapsed_intervals == 0 {
                 found.push(format!(
                     "I21 doubled: {name} has samples of {owners:?} at {before} and {after}, in one interval"
@@ -177,7 +177,8 @@ fn wait_for_stored_targets(node: &mut Node, targets: usize) -> Result<()> {
 
 #[test]
 fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Result<()> {
-    let (stubs, clock) = (Stubs::start()?, SystemClock::new());
+    let stubs = Stubs::start()?;
+    let clock = SystemClock::new();
     let dir = tempfile::tempdir()?;
     let config = write_config(dir.path(), &stubs)?;
     let (mut nodes, peer) = three::start(dir.path(), &[&config])?;
@@ -289,7 +290,8 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
         node.wait_until_ready()?;
         Ok(node)
     };
-    let (first, second) = (start_scraper("s1")?, start_scraper("s2")?);
+    let first = start_scraper("s1")?;
+    let second = start_scraper("s2")?;
     let total_targets = STATIC_TARGETS + FILE_TARGETS;
     wait_for_balanced_targets(&mut stores[0], &["s1", "s2"], total_targets)?;
 
@@ -349,7 +351,9 @@ scrape_configs:
 
 #[test]
 fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -> Result<()> {
-    let (stubs, api, clock) = (Stubs::start()?, MockKubernetes::start()?, SystemClock::new());
+    let stubs = Stubs::start()?;
+    let api = MockKubernetes::start()?;
+    let clock = SystemClock::new();
     for n in 0..PODS {
         api.add_pod(&format!("p{n}"), &stubs.address)?;
     }

@@ -30,7 +30,8 @@ fn slo_spec(jobs: &[&str]) -> Value {
 /// Stores `hours` of scrapes. `events(n)` returns the successes and errors of the scrape `n`
 /// intervals ago. Returns their totals.
 fn store_events(node: &Node, job: &str, hours: i64, events: impl Fn(i64) -> [f64; 2]) -> Result<[f64; 2]> {
-    let (now, mut sums) = (SystemClock::new().now_ms(), [0.0; 2]);
+    let now = SystemClock::new().now_ms();
+    let mut sums = [0.0; 2];
     for (index, code) in ["200", "500"].into_iter().enumerate() {
         let mut series = Series::from_labels(&[("__name__", "requests"), ("code", code), ("job", job)]);
         for ago in (0..=hours * HOUR).rev() {
@@ -166,7 +167,8 @@ fn manual_example(page: &str, name: &str) -> Result<String> {
 
 #[test]
 fn the_examples_of_the_manual_reach_the_pager_with_the_burn_rate_and_a_link() -> Result<()> {
-    let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
+    let dir = tempfile::tempdir()?;
+    let receivers = Receivers::start()?;
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text);
     std::fs::create_dir(dir.path().join("slos"))?;
     write("slos/shop.yml", &manual_example("operate/slos.md", "slos/shop.yml")?)?;
@@ -245,12 +247,11 @@ fn a_fast_burn_pages_a_slow_one_opens_a_ticket_and_a_blip_does_neither() -> Resu
 #[test]
 fn a_global_slo_counts_the_events_of_all_regions_beside_a_local_one() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut eu, us) = (start_region(dir.path(), "eu")?, start_region(dir.path(), "us")?);
+    let mut eu = start_region(dir.path(), "eu")?;
+    let us = start_region(dir.path(), "us")?;
     let earlier = |events| move |ago| if ago > HOUR { events } else { [0.0; 2] };
-    let (eu_totals, us_totals) = (
-        store_events(&eu, "a", 3, earlier([9_000.0, 1.0]))?,
-        store_events(&us, "a", 3, earlier([1_000.0, 4.0]))?,
-    );
+    let eu_totals = store_events(&eu, "a", 3, earlier([9_000.0, 1.0]))?;
+    let us_totals = store_events(&us, "a", 3, earlier([1_000.0, 4.0]))?;
 
     std::fs::write(dir.path().join("local.yml"), slo_spec(&["a"]).to_string().replace("shop", "local"))?;
     let regions = [("eu", &eu), ("us", &us)]
@@ -269,7 +270,8 @@ fn a_global_slo_counts_the_events_of_all_regions_beside_a_local_one() -> Result<
 
 #[test]
 fn objects_are_expanded_unless_their_rules_exist_and_config_maps_hold_dashboards() -> Result<()> {
-    let (dir, api) = (tempfile::tempdir()?, MockKubernetes::start()?);
+    let dir = tempfile::tempdir()?;
+    let api = MockKubernetes::start()?;
     let metadata = |name| json!({"namespace": "shop", "name": name, "labels": {"grafana_dashboard": "1"}});
     for (name, job) in [("first", "a"), ("second", "a"), ("generated", "b")] {
         api.put(

@@ -116,7 +116,8 @@ impl StatefulSet {
 #[test]
 fn deleted_pods_keep_the_quorum_and_a_lost_volume_is_replaced() -> Result<()> {
     // The size changes before the bootstrap, and the cluster then grows.
-    let (mut set, mut writer) = (StatefulSet::new(3)?, Writer::new(1, 30));
+    let mut set = StatefulSet::new(3)?;
+    let mut writer = Writer::new(1, 30);
     set.start_pod(0)?;
     set.scale(1);
     set.node(0).wait_until_ready()?;
@@ -156,7 +157,8 @@ fn deleted_pods_keep_the_quorum_and_a_lost_volume_is_replaced() -> Result<()> {
 
 #[test]
 fn a_scale_down_drains_and_removes_nodes_unless_too_few_would_remain() -> Result<()> {
-    let (mut set, mut writer) = (StatefulSet::new(5)?, Writer::new(1, 30));
+    let mut set = StatefulSet::new(5)?;
+    let mut writer = Writer::new(1, 30);
     (0..5).try_for_each(|ordinal| set.start_pod(ordinal))?;
     set.wait_healthy()?;
     set.write_round(&mut writer)?;

@@ -87,8 +87,8 @@ fn check_recorded_queries(node: &Node, results: &Path) -> Result<()> {
     for entry in recorded {
         let query = entry["query"].as_str().context("a query")?;
         let time = entry["time"].as_f64().context("a time")?;
-        let (old, new) =
-            (normalized_series(&entry["result"]), normalized_series(&node.query(query, Some(time))?));
+        let old = normalized_series(&entry["result"]);
+        let new = normalized_series(&node.query(query, Some(time))?);
         ensure!(!old.is_empty(), "{query} has no recorded series");
         let missing: Vec<&String> = old.iter().filter(|series| !new.contains(series)).collect();
         let unexpected: Vec<&String> = new.iter().filter(|series| !old.contains(series)).collect();

@@ -177,8 +177,9 @@ fn get_over_tls(
 fn tls_client_certificates_and_users_are_reloaded_while_serving() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text);
-    let (first, second, clients) =
-        (CertificateAuthority::new()?, CertificateAuthority::new()?, CertificateAuthority::new()?);
+    let first = CertificateAuthority::new()?;
+    let second = CertificateAuthority::new()?;
+    let clients = CertificateAuthority::new()?;
     let install_server_cert = |authority: &CertificateAuthority| -> Result<()> {
         let pair = authority.issue_certificate("localhost")?;
         // The key is written first. The node ignores a mismatched pair and checks the files again.

@@ -41,7 +41,8 @@ fn get_api_json(path: &str) -> Result<Value> {
 
 /// Generates and sends the samples of each scrape, waiting until its timestamp is reached.
 fn write_in_real_time(shape: &Shape) -> Result<()> {
-    let (mut generator, mut due_ms) = (Generator::new(shape), shape.start_ms);
+    let mut generator = Generator::new(shape);
+    let mut due_ms = shape.start_ms;
     while let Some(requests) = generator.next_step() {
         std::thread::sleep(Duration::from_millis((due_ms - now_ms()?).max(0) as u64));
         send_steps(ADDRESS, "/api/v1/write", &[requests], 4)?;

@@ -64,7 +64,8 @@ fn main() -> Result<()> {
     std::thread::scope(|scope| -> Result<()> {
         let readers: Vec<_> = (0..2)
             .map(|number| {
-                let (addresses, stats) = (&addresses, &stats);
+                let addresses = &addresses;
+                let stats = &stats;
                 scope.spawn(move || {
                     let mut nodes = NodeClients::new(addresses, number + 1);
                     while !stats.is_done.load(Ordering::Relaxed) {

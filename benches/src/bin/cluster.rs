@@ -36,7 +36,8 @@ const QUERIES: &[&str] = &[
 /// Parses the command line. Returns the Isobar binary, the common options, and whether
 /// `--only writes` is set.
 fn parse_options() -> Result<(String, Options, bool)> {
-    let (mut isobar, mut only_writes) = (String::new(), false);
+    let mut isobar = String::new();
+    let mut only_writes = false;
     let options = Options::from_args(40, "benchmark-cluster.json", |flag, value| match flag {
         "--isobar" => {
             value.clone_into(&mut isobar);
@@ -168,11 +169,12 @@ fn measure_writes(servers: &[Server], steps: &[Vec<Request>], connections: usize
     send_steps(&servers[0].address, path, &steps[..CREATION_STEPS], 4)?;
     wait_until_all_idle(servers)?;
 
-    let (cpu, system, switches) =
-        (total_cpu_seconds(servers)?, total_system_seconds(servers)?, total_context_switches(servers)?);
+    let cpu = total_cpu_seconds(servers)?;
+    let system = total_system_seconds(servers)?;
+    let switches = total_context_switches(servers)?;
     let proposed = sum_metric(servers, "isobar_replication_proposals_total")?;
-    let (fsyncs, frames) =
-        (sum_metric(servers, "isobar_log_flushes_total")?, sum_metric(servers, "isobar_peer_frames_total")?);
+    let fsyncs = sum_metric(servers, "isobar_log_flushes_total")?;
+    let frames = sum_metric(servers, "isobar_peer_frames_total")?;
 
     let sent = send_steps(&servers[0].address, path, &steps[CREATION_STEPS..], connections)?;
     let cpu_while_sending = total_cpu_seconds(servers)? - cpu;
@@ -276,7 +278,8 @@ fn run_measurements(isobar: &str, shape: &Shape, steps: &[Vec<Request>], only_wr
         Ok(Testbed { isobar, dir })
     };
 
-    let (mut write_results, mut query_results) = (Vec::new(), Value::Null);
+    let mut write_results = Vec::new();
+    let mut query_results = Value::Null;
     // The number of concurrent requests limits how many samples one log entry can hold.
     for (nodes, replicas, connections) in [(1, 1, 4), (3, 1, 4), (3, 3, 4), (3, 3, 10), (3, 3, 25)] {
         let servers = new_testbed(&format!("write-{nodes}-{replicas}-{connections}"))?

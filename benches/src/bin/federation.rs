@@ -28,7 +28,8 @@ const QUERIES: [(&str, &str); 4] = [
 ];
 
 fn start_node(binary: &str, dir: &Path, port: u16, config: &str) -> Result<Server> {
-    let (address, base_path) = (format!("127.0.0.1:{port}"), dir.join(port.to_string()));
+    let address = format!("127.0.0.1:{port}");
+    let base_path = dir.join(port.to_string());
     std::fs::write(base_path.with_extension("yml"), config)?;
     let args = [
         format!("--config.file={}.yml", base_path.display()),
@@ -43,7 +44,9 @@ fn start_node(binary: &str, dir: &Path, port: u16, config: &str) -> Result<Serve
 /// and the query stats of the last response.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
 fn measure_query(server: &Server, path: &str, count: usize) -> Result<(Vec<f64>, Value)> {
-    let (mut client, mut latencies, mut response) = (Client::new(&server.address), Vec::new(), Vec::new());
+    let mut client = Client::new(&server.address);
+    let mut latencies = Vec::new();
+    let mut response = Vec::new();
     while latencies.len() < count && latencies.iter().sum::<f64>() < 10_000.0 {
         let started = Instant::now();
         response = client.get(path)?;
@@ -64,7 +67,8 @@ fn main() -> Result<()> {
     let dir = std::env::temp_dir().join(format!("isobar-bench-{}-regions", std::process::id()));
     std::fs::create_dir_all(&dir)?;
 
-    let (mut regions, mut config) = (Vec::new(), "isobar:\n  federation:\n    regions:\n".to_owned());
+    let mut regions = Vec::new();
+    let mut config = "isobar:\n  federation:\n    regions:\n".to_owned();
     for port in 19391..19394 {
         let region = start_node(&binary, &dir, port, "")?;
         let mut generator = Generator::new(&Shape { seed: port.into(), ..shape.clone() });
@@ -78,7 +82,8 @@ fn main() -> Result<()> {
     let frontend = start_node(&binary, &dir, 19390, &config)?;
     regions.iter().try_for_each(|region| region.wait_until_idle(1.0))?;
 
-    let (start, step) = (shape.start_ms / 1_000, shape.interval_ms / 1_000);
+    let start = shape.start_ms / 1_000;
+    let step = shape.interval_ms / 1_000;
     let range = format!("start={start}&end={}&step={step}", start + shape.steps as i64 * step);
     let mut results = Vec::new();
     println!(
@@ -86,8 +91,8 @@ fn main() -> Result<()> {
     );
     for (title, expression) in QUERIES {
         let path = format!("/api/v1/query_range?stats=true&{range}&query={}", percent_encode(expression));
-        let ((one_region, _), (all_regions, cost)) =
-            (measure_query(&regions[0], &path, 50 * runs)?, measure_query(&frontend, &path, 50 * runs)?);
+        let (one_region, _) = measure_query(&regions[0], &path, 50 * runs)?;
+        let (all_regions, cost) = measure_query(&frontend, &path, 50 * runs)?;
 
         let format_latencies = |latencies: &[f64]| {
             format!(

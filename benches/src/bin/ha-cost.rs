@@ -43,7 +43,8 @@ fn measure_case(binary: &str, dir: &Path, is_enabled: bool, steps: &[Vec<Request
     let before = node.cpu_seconds()?;
     let sent = send_steps(ADDRESS, "/api/v1/write", steps, CONNECTIONS)?;
     node.wait_until_idle(1.0)?;
-    let (cpu, memory) = (node.cpu_seconds()? - before, node.memory_bytes("RssAnon")?);
+    let cpu = node.cpu_seconds()? - before;
+    let memory = node.memory_bytes("RssAnon")?;
 
     let path =
         format!("/api/v1/query?query={}", percent_encode("sum(count_over_time({cluster='bench'}[1d]))"));

@@ -68,19 +68,18 @@ impl ServerSpec {
 /// Returns the named API requests of a dashboard over the `days` that end at Unix time `end`, in
 /// seconds.
 fn dashboard_queries(days: i64, end: i64) -> Vec<(&'static str, String)> {
-    let (span, step) = (days * DAY_S - 3600, days * 120);
+    let span = days * DAY_S - 3600;
+    let step = days * 120;
     let range = |query: &str, span: i64, step: i64| {
         format!("query_range?query={}&start={}&end={end}&step={step}", percent_encode(query), end - span)
     };
     let instant = |query: &str| format!("query?query={}&time={end}", percent_encode(query));
     let rate = |window: i64| format!("sum by (job) (rate(http_requests_total[{window}s]))");
-    let (quantile, short_window) = (
-        format!(
-            "histogram_quantile(0.99, sum by (le) (rate(http_request_duration_seconds_bucket[{}s])))",
-            step + 60
-        ),
-        step / 12,
+    let quantile = format!(
+        "histogram_quantile(0.99, sum by (le) (rate(http_request_duration_seconds_bucket[{}s])))",
+        step + 60
     );
+    let short_window = step / 12;
 
     vec![
         ("one gauge", range("max by (namespace) (heap_bytes)", span, step)),
@@ -147,7 +146,8 @@ fn measure_long_history(
         ..shape.clone()
     };
 
-    let (requests, mut loaded): (Vec<_>, _) = (HistoryGenerator::new(&shape).collect(), Vec::new());
+    let requests: Vec<_> = HistoryGenerator::new(&shape).collect();
+    let mut loaded = Vec::new();
     for spec in specs {
         let server = spec.start()?;
         send_steps(&server.address, "/api/v1/write", &requests, CONNECTIONS)?;
@@ -157,7 +157,9 @@ fn measure_long_history(
     }
     loaded.iter().try_for_each(wait_until_sealed)?;
 
-    let (queries, mut results, mut servers) = (dashboard_queries(days, end), json!({}), Vec::new());
+    let queries = dashboard_queries(days, end);
+    let mut results = json!({});
+    let mut servers = Vec::new();
     for (spec, server) in specs.iter().zip(loaded) {
         server.stop()?;
         let (server, restart) = spec.start_and_time()?;
@@ -206,7 +208,8 @@ fn measure_active_series(specs: &[ServerSpec], shape: &Shape) -> Result<Value> {
             let before = server.cpu_seconds()?;
             let samples = send_steps(&server.address, "/api/v1/write", steady, CONNECTIONS)?.samples;
             server.wait_until_idle(1.5)?;
-            let (cpu, memory) = (server.cpu_seconds()? - before, server.memory_bytes("RssAnon")?);
+            let cpu = server.cpu_seconds()? - before;
+            let memory = server.memory_bytes("RssAnon")?;
 
             server.kill()?;
             let restart = spec.start_and_time()?.1;
@@ -225,7 +228,8 @@ fn measure_active_series(specs: &[ServerSpec], shape: &Shape) -> Result<Value> {
 }
 
 fn main() -> Result<()> {
-    let (mut specs, mut parts) = (Vec::new(), "month,year,series".to_owned());
+    let mut specs = Vec::new();
+    let mut parts = "month,year,series".to_owned();
     let options = Options::from_args(6, "benchmark-history.json", |flag, value| {
         match flag {
             "--parts" => value.clone_into(&mut parts),

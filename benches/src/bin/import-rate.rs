@@ -49,7 +49,8 @@ fn create_prometheus_snapshot(binary: &str, dir: &Path, steps: &[Vec<Request>]) 
 /// command in seconds, and its peak memory in MiB.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
 fn measure_import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
-    let (started, mut peak_kib) = (std::time::Instant::now(), 0);
+    let started = std::time::Instant::now();
+    let mut peak_kib = 0;
     let mut command = Command::new(binary);
     command.args(["tsdb", "import", "--server", ADDRESS]).arg(snapshot).current_dir(dir);
     let mut child = command.stdout(Stdio::piped()).spawn()?;
@@ -63,7 +64,8 @@ fn measure_import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
         std::thread::sleep(Duration::from_millis(20));
     }
 
-    let (seconds, output) = (started.elapsed().as_secs_f64(), child.wait_with_output()?);
+    let seconds = started.elapsed().as_secs_f64();
+    let output = child.wait_with_output()?;
     let text = String::from_utf8(output.stdout)?;
     ensure!(output.status.success(), "{text}");
 
@@ -76,7 +78,8 @@ fn measure_import(binary: &str, dir: &Path, snapshot: &Path) -> Result<Value> {
 
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 fn main() -> Result<()> {
-    let (mut isobar, mut prometheus) = (None, None);
+    let mut isobar = None;
+    let mut prometheus = None;
     let Options { shape, runs, out } =
         Options::from_args(480, "benchmark-import.json", |flag, value| match flag {
             "--isobar" => isobar.replace(value.to_owned()).is_none(),

@@ -48,7 +48,9 @@ struct BenchScope {
 
 /// Parses the command line into the servers to measure, the scope and the common options.
 fn parse_options() -> Result<(Vec<ServerSpec>, BenchScope, Options)> {
-    let (mut specs, mut query_filter, mut write_rounds) = (Vec::new(), String::new(), "24".to_owned());
+    let mut specs = Vec::new();
+    let mut query_filter = String::new();
+    let mut write_rounds = "24".to_owned();
     let options = Options::from_args(60, "benchmark.json", |flag, value| {
         match flag {
             "--queries" => value.clone_into(&mut query_filter),
@@ -126,7 +128,8 @@ fn measure_servers(
     steps: &[Vec<Request>],
     scope: &BenchScope,
 ) -> Result<Vec<Value>> {
-    let (mut servers, mut results) = (Vec::new(), Vec::new());
+    let mut servers = Vec::new();
+    let mut results = Vec::new();
     for spec in specs {
         print_progress(&format!("writing to {}", spec.kind));
         std::fs::create_dir_all(&spec.dir)?;

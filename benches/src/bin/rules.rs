@@ -100,7 +100,8 @@ type Notifications = Arc<Mutex<Vec<(usize, usize)>>>;
 /// records them in.
 fn start_receiver() -> Result<(String, Notifications)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
-    let (address, notifications) = (listener.local_addr()?.to_string(), Notifications::default());
+    let address = listener.local_addr()?.to_string();
+    let notifications = Notifications::default();
     let recorded = Arc::clone(&notifications);
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
@@ -114,7 +115,8 @@ fn start_receiver() -> Result<(String, Notifications)> {
 fn record_notifications(mut stream: TcpStream, notifications: &Notifications) -> Result<()> {
     let mut reader = BufReader::new(stream.try_clone()?);
     loop {
-        let (mut line, mut length) = (String::new(), 0);
+        let mut line = String::new();
+        let mut length = 0;
         loop {
             line.clear();
             if reader.read_line(&mut line)? == 0 {
@@ -243,10 +245,13 @@ fn measure_server(
     let missed = "prometheus_rule_group_iterations_missed_total";
     let before =
         [read_counter(&server, names[0])?, read_counter(&server, names[1])?, read_counter(&server, missed)?];
-    let (started, cpu, system) = (Instant::now(), server.cpu_seconds()?, server.system_seconds()?);
+    let started = Instant::now();
+    let cpu = server.cpu_seconds()?;
+    let system = server.system_seconds()?;
     sleep_intervals(MEASURED_INTERVALS);
     let seconds = started.elapsed().as_secs_f64();
-    let (cpu, system) = (server.cpu_seconds()? - cpu, server.system_seconds()? - system);
+    let cpu = server.cpu_seconds()? - cpu;
+    let system = server.system_seconds()? - system;
     let after =
         [read_counter(&server, names[0])?, read_counter(&server, names[1])?, read_counter(&server, missed)?];
 
@@ -282,7 +287,8 @@ fn measure_server(
     let first_notification_s = started.elapsed().as_secs_f64();
 
     sleep_intervals(1);
-    let (started, cpu_before) = (Instant::now(), server.cpu_seconds()?);
+    let started = Instant::now();
+    let cpu_before = server.cpu_seconds()?;
     sleep_intervals(MEASURED_INTERVALS);
     let alert_cores = (server.cpu_seconds()? - cpu_before) / started.elapsed().as_secs_f64();
 
@@ -329,7 +335,8 @@ fn print_report(results: &[Value]) {
 
 #[allow(clippy::print_stdout, clippy::print_stderr, reason = "a standalone binary")]
 fn main() -> Result<()> {
-    let (mut servers, mut rule_count) = (Vec::new(), 10_000);
+    let mut servers = Vec::new();
+    let mut rule_count = 10_000;
     let options = Options::from_args(24, "benchmark-rules.json", |flag, value| {
         match flag {
             "--isobar" | "--prometheus" => servers.push((flag[2..].to_owned(), value.to_owned())),

@@ -129,8 +129,10 @@ fn verify_stored_samples(address: &str, scrapes: &Scrapes, targets: usize, inter
     let scrapes = scrapes.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let series = response["data"]["result"].as_array().context("a result")?;
 
-    let (mut samples, mut duplicates, mut misattributed, mut gaps) =
-        (0_usize, 0, 0, BTreeMap::<i64, usize>::new());
+    let mut samples = 0_usize;
+    let mut duplicates = 0;
+    let mut misattributed = 0;
+    let mut gaps = BTreeMap::<i64, usize>::new();
     for target_series in series {
         let name = target_series["metric"]["instance"].as_str().context("an instance")?;
         let mut previous_interval = None;
@@ -181,7 +183,8 @@ async fn main() -> Result<()> {
     let [targets, interval, directory, address] = args.as_slice() else {
         anyhow::bail!("usage: scrape-fleet TARGETS INTERVAL_S DIRECTORY HOST:PORT");
     };
-    let (targets, interval_ms) = (targets.parse()?, interval.parse::<i64>()? * 1000);
+    let targets = targets.parse()?;
+    let interval_ms = interval.parse::<i64>()? * 1000;
 
     // Use an address that nodes do not treat as local, because every node would scrape a local
     // target.

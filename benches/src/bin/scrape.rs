@@ -33,7 +33,8 @@ const BODY_VARIANTS: usize = 8;
 /// Generates a node-exporter-like exposition for `step`, with gauges and counters of which only
 /// some change. Returns the text and its number of samples.
 fn generate_exposition(step: usize) -> (String, u64) {
-    let (mut out, mut samples) = (String::new(), 0);
+    let mut out = String::new();
+    let mut samples = 0;
     let mut write_family = |name: &str, kind: &str, labels: &[String], change_every: usize| {
         // Writing into a String cannot fail.
         let _ = write!(out, "# HELP {name} What {name} counts.\n# TYPE {name} {kind}\n");
@@ -114,7 +115,9 @@ struct MockTargets {
 
 impl MockTargets {
     fn new() -> Result<Self> {
-        let (mut plain, mut gzipped, mut samples) = (Vec::new(), Vec::new(), 0);
+        let mut plain = Vec::new();
+        let mut gzipped = Vec::new();
+        let mut samples = 0;
         for step in 0..BODY_VARIANTS {
             let (text, count) = generate_exposition(step);
             let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
@@ -135,7 +138,8 @@ async fn serve_connection(stream: TcpStream, mock: Arc<MockTargets>) -> Result<(
 
     while stream.read_line(&mut line).await? > 0 {
         let is_post = line.starts_with("POST");
-        let (mut accepts_gzip, mut length) = (false, 0);
+        let mut accepts_gzip = false;
+        let mut length = 0;
         loop {
             line.clear();
             stream.read_line(&mut line).await?;
@@ -174,7 +178,8 @@ async fn serve_connection(stream: TcpStream, mock: Arc<MockTargets>) -> Result<(
 /// Starts a server of the given kind with the configuration file `config`, and waits until it is
 /// ready.
 fn start_server(kind: &str, binary: &str, dir: &Path, config: &str) -> Result<Server> {
-    let (data, address) = (dir.join("data").display().to_string(), "127.0.0.1:19195");
+    let data = dir.join("data").display().to_string();
+    let address = "127.0.0.1:19195";
     let args: Vec<String> = match kind {
         "VictoriaMetrics" => vec![
             format!("-promscrape.config={config}"),
@@ -238,14 +243,13 @@ fn measure_server(
     let server = start_server(kind, binary, &dir, &file.display().to_string())?;
     std::thread::sleep(Duration::from_secs(WARMUP_INTERVALS * INTERVAL_S));
 
-    let (started, cpu, scrapes, remote_writes) = (
-        Instant::now(),
-        server.cpu_seconds()?,
-        mock.scrapes.load(Ordering::Relaxed),
-        mock.remote_writes.load(Ordering::Relaxed),
-    );
+    let started = Instant::now();
+    let cpu = server.cpu_seconds()?;
+    let scrapes = mock.scrapes.load(Ordering::Relaxed);
+    let remote_writes = mock.remote_writes.load(Ordering::Relaxed);
     std::thread::sleep(Duration::from_secs(intervals * INTERVAL_S));
-    let (seconds, cpu) = (started.elapsed().as_secs_f64(), server.cpu_seconds()? - cpu);
+    let seconds = started.elapsed().as_secs_f64();
+    let cpu = server.cpu_seconds()? - cpu;
     let scrapes = mock.scrapes.load(Ordering::Relaxed) - scrapes;
 
     let expected = targets as u64 * intervals;
@@ -271,7 +275,9 @@ fn measure_server(
 
 #[allow(clippy::print_stdout, reason = "the report goes to standard output")]
 fn main() -> Result<()> {
-    let (mut servers, mut targets, mut intervals) = (Vec::new(), 1000, 4);
+    let mut servers = Vec::new();
+    let mut targets = 1000;
+    let mut intervals = 4;
     let options = Options::from_args(1, "benchmark-scrape.json", |flag, value| {
         let kinds: &[&str] = match flag {
             "--isobar" => &["Isobar", "Isobar, agent"],

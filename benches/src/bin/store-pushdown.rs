@@ -31,10 +31,13 @@ fn transferred_bytes(client: &mut Client) -> Result<u64> {
 /// in ms, and the values by series and timestamp.
 #[allow(clippy::disallowed_methods, reason = "a benchmark needs the system clock")]
 fn measure_query(frontend: &Server, path: &str, runs: usize) -> Result<(u64, f64, BTreeMap<String, f64>)> {
-    let (mut client, mut bytes, mut latencies, mut values) =
-        (Client::new(&frontend.address), 0, Vec::new(), BTreeMap::new());
+    let mut client = Client::new(&frontend.address);
+    let mut bytes = 0;
+    let mut latencies = Vec::new();
+    let mut values = BTreeMap::new();
     for _ in 0..runs.max(1) {
-        let (before, started) = (transferred_bytes(&mut client)?, Instant::now());
+        let before = transferred_bytes(&mut client)?;
+        let started = Instant::now();
         let response: Value = serde_json::from_slice(&client.get(path)?)?;
         latencies.push(started.elapsed().as_secs_f64() * 1e3);
         bytes = bytes.max(transferred_bytes(&mut client)? - before);
@@ -65,7 +68,8 @@ fn main() -> Result<()> {
     std::fs::create_dir_all(&dir)?;
 
     let start_server = |binary_flag: &str, port: u16, config: &str, flag: &str| {
-        let (address, base_path) = (format!("127.0.0.1:{port}"), dir.join(port.to_string()));
+        let address = format!("127.0.0.1:{port}");
+        let base_path = dir.join(port.to_string());
         std::fs::write(base_path.with_extension("yml"), config)?;
         let args = [
             format!("--config.file={}.yml", base_path.display()),
@@ -82,7 +86,8 @@ fn main() -> Result<()> {
         )
     };
 
-    let (ports, mut servers) = ([19391, 19392], Vec::new());
+    let ports = [19391, 19392];
+    let mut servers = Vec::new();
     for port in ports {
         let server = start_server("--prometheus", port, "", "--web.enable-remote-write-receiver")?;
         let mut generator = Generator::new(&Shape { seed: port.into(), ..shape.clone() });
@@ -92,8 +97,10 @@ fn main() -> Result<()> {
         servers.push(server);
     }
 
-    let (first, step) = (shape.start_ms / 1_000, shape.interval_ms / 1_000);
-    let (last, mut results) = (first + shape.steps as i64 * step, Vec::new());
+    let first = shape.start_ms / 1_000;
+    let step = shape.interval_ms / 1_000;
+    let last = first + shape.steps as i64 * step;
+    let mut results = Vec::new();
     println!(
         "| steps | bytes: raw, pushed down | ms: raw, pushed down | largest relative difference |\n|---:|---:|---:|---:|"
     );
@@ -116,8 +123,9 @@ fn main() -> Result<()> {
             )
         };
 
-        let (raw, pushed, steps) =
-            (measure_with_pushdown("never")?, measure_with_pushdown("exact")?, (last - from) / step + 1);
+        let raw = measure_with_pushdown("never")?;
+        let pushed = measure_with_pushdown("exact")?;
+        let steps = (last - from) / step + 1;
         ensure!(!raw.2.is_empty() && raw.2.keys().eq(pushed.2.keys()), "the results have different points");
         let difference =
             raw.2.values().zip(pushed.2.values()).map(|(a, b)| ((a - b) / a).abs()).fold(0.0, f64::max);

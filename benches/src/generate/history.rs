@@ -50,7 +50,8 @@ impl HistoryGenerator {
         };
         let scrapes: Vec<(u64, f64)> = steps.map(scrape).collect();
 
-        let (mut raw, mut message) = (Vec::new(), Vec::new());
+        let mut raw = Vec::new();
+        let mut message = Vec::new();
         for series in &mut self.targets[target] {
             message.clone_from(&series.labels);
             for (timestamp, load) in &scrapes {

@@ -18,7 +18,8 @@ type ParseResult<T> = Result<T, &'static str>;
 /// Parses a list of email addresses. Unlike Go, it allows line breaks around the list, which YAML
 /// blocks and templates leave behind.
 pub fn parse_addresses(text: &str) -> ParseResult<Vec<EmailAddress>> {
-    let (mut parser, mut list) = (Parser(text.trim_ascii()), Vec::new());
+    let mut parser = Parser(text.trim_ascii());
+    let mut list = Vec::new();
     parser.skip_chars(&[' ', '\t', ',']);
     loop {
         parser.parse_address(true, &mut list)?;
@@ -180,7 +181,8 @@ impl<'a> Parser<'a> {
 
     /// Parses the words of a comment whose opening parenthesis has been consumed.
     fn parse_comment(&mut self) -> ParseResult<String> {
-        let (mut text, mut depth) = (String::new(), 1usize);
+        let mut text = String::new();
+        let mut depth = 1usize;
         loop {
             let mut c = self.next_char().ok_or("misformatted parenthetical comment")?;
             match c {

@@ -104,7 +104,8 @@ impl Alert {
             return self;
         }
 
-        let (mut kept, mut remaining) = (BTreeMap::new(), MAX_TOTAL_ANNOTATION_BYTES);
+        let mut kept = BTreeMap::new();
+        let mut remaining = MAX_TOTAL_ANNOTATION_BYTES;
         for (name, value) in &self.annotations {
             let limit = MAX_ANNOTATION_BYTES.min(remaining);
             if name.len() > limit {
@@ -150,7 +151,8 @@ impl Alert {
         }
 
         new.starts_at = new.starts_at.min(old.starts_at);
-        let (old_resolved, new_resolved) = (old.is_resolved(new.updated_at), new.is_resolved(new.updated_at));
+        let old_resolved = old.is_resolved(new.updated_at);
+        let new_resolved = new.is_resolved(new.updated_at);
         let may_keep_old_end = if new_resolved { old_resolved } else { !old.timeout };
         if may_keep_old_end && old.ends_at > new.ends_at {
             new.ends_at = old.ends_at;

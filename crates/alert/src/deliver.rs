@@ -124,7 +124,8 @@ impl DeliveryContext {
             Err(error) => return failed(0, error),
         };
 
-        let (mut backoff, mut attempts) = (BACKOFF_RANGE.0, 0);
+        let mut backoff = BACKOFF_RANGE.0;
+        let mut attempts = 0;
         loop {
             let (decision, may_have_arrived) = match self.store.check_lease().await {
                 LeaseState::Lost => {
@@ -209,8 +210,10 @@ impl DeliveryContext {
     /// Builds the message on a blocking thread, because templates can be slow and secrets are read
     /// from files.
     async fn prepare_message(&self, job: &DeliveryJob<'_>) -> Result<DeliveryProgress, String> {
-        let (notification, integration) = (job.notification.clone(), job.integration.clone());
-        let (templates, receiver) = (Arc::clone(job.templates), job.receiver.to_owned());
+        let notification = job.notification.clone();
+        let integration = job.integration.clone();
+        let templates = Arc::clone(job.templates);
+        let receiver = job.receiver.to_owned();
         let external_url = self.external_url.clone();
 
         let render_message = move || {

@@ -148,9 +148,11 @@ impl DispatcherShared {
         self: &Arc<Self>,
         work: impl FnOnce(&Self, &mut DispatcherCore, i64) -> T + Send + 'static,
     ) -> T {
-        let (shared, mut core) = (Arc::clone(self), Arc::clone(&self.core).lock_owned().await);
+        let shared = Arc::clone(self);
+        let mut core = Arc::clone(&self.core).lock_owned().await;
         let task = tokio::task::spawn_blocking(move || {
-            let (loaded, now) = (Arc::clone(&shared.loaded.lock()), shared.clock.now_ms());
+            let loaded = Arc::clone(&shared.loaded.lock());
+            let now = shared.clock.now_ms();
             if !Arc::ptr_eq(&loaded, &core.loaded) {
                 // A new operator configuration always comes with new templates, so identical
                 // templates mean that only the tenants have changed.
@@ -238,7 +240,8 @@ impl DispatcherShared {
 
 /// Runs the dispatcher whenever this node holds the alerting lease, until shutdown.
 async fn run_dispatcher(shared: Arc<DispatcherShared>) {
-    let (stop, store) = (&shared.delivery.stop, &shared.delivery.store);
+    let stop = &shared.delivery.stop;
+    let store = &shared.delivery.store;
     loop {
         let records = tokio::select! {
             records = store.acquire_lease() => records,
@@ -293,7 +296,8 @@ fn on_lease_acquired(
     shared.shows_replica.store(false, Ordering::Relaxed);
     if shared.is_cluster_dispatcher {
         shared.metrics.holds_lease.set(1);
-        let (alerts, silences) = (core.state.alerts.len(), core.state.silences.len());
+        let alerts = core.state.alerts.len();
+        let silences = core.state.silences.len();
         tracing::info!(alerts, silences, "this node acquired the alerting lease");
     }
 }
@@ -348,7 +352,9 @@ async fn dispatch_until_lease_lost(
         };
 
         for notification in notifications {
-            let (shared, loaded, lease_lost) = (Arc::clone(shared), Arc::clone(&loaded), lease_lost.clone());
+            let shared = Arc::clone(shared);
+            let loaded = Arc::clone(&loaded);
+            let lease_lost = lease_lost.clone();
             shared.tasks.clone().spawn(async move {
                 send_notification(&shared, &loaded, &notification, is_persisted, &lease_lost).await
             });

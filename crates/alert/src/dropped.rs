@@ -45,8 +45,10 @@ impl DropCounters {
         counter.inc_by(alerts.len() as u64);
         if let Some(count) = log_limit.record_and_take_if_due(alerts.len(), Instant::now().into_std()) {
             let label = |name| truncate_for_message(example.get(name).unwrap_or_default());
-            let (alertname, tenant) = (label("alertname"), label("tenant"));
-            let (reason, error) = (REASONS[reason as usize], first_chars(error, 300));
+            let alertname = label("alertname");
+            let tenant = label("tenant");
+            let reason = REASONS[reason as usize];
+            let error = first_chars(error, 300);
             tracing::warn!(count, reason, error, alertname, tenant, "alerts were dropped");
         }
     }

@@ -256,7 +256,8 @@ impl<'n> MappingReader<'n> {
 
     /// Reads a secret that is either inline under `key` or in the file that `file_key` names.
     pub(crate) fn read_secret_source(&mut self, key: &str, file_key: &str) -> Option<Source> {
-        let (inline, file) = (self.read_secret(key), self.read_path(file_key));
+        let inline = self.read_secret(key);
+        let file = self.read_path(file_key);
         if inline.is_some() && file.is_some() {
             self.report_error(file_key, format!("at most one of {key} & {file_key} must be configured"));
         }

@@ -56,7 +56,8 @@ impl Interval {
         let last_day = i64::from(now.days_in_month());
         let resolve_day = |day: i64| if day < 0 { last_day + day + 1 } else { day };
         let contains_day = |(from, to): &Range| {
-            let (from, to) = (resolve_day(*from), resolve_day(*to).min(last_day));
+            let from = resolve_day(*from);
+            let to = resolve_day(*to).min(last_day);
             from <= last_day && (from..=to).contains(&i64::from(now.day))
         };
 
@@ -167,10 +168,8 @@ fn read_time_range(fields: &MappingReader<'_>, item: &Node) -> Option<Range> {
     }
 
     let mut inner = fields.nested_reader(item, "timeinterval.yamlTimeRange");
-    let (start, end) = (
-        inner.read_string("start_time").unwrap_or_default(),
-        inner.read_string("end_time").unwrap_or_default(),
-    );
+    let start = inner.read_string("start_time").unwrap_or_default();
+    let end = inner.read_string("end_time").unwrap_or_default();
     inner.report_unknown_keys();
     if start.is_empty() || end.is_empty() {
         fields.report_error_at(item, "both start and end times must be provided");
@@ -181,8 +180,8 @@ fn read_time_range(fields: &MappingReader<'_>, item: &Node) -> Option<Range> {
         let format_error = || format!("couldn't parse timestamp {text}, invalid format");
         let (hour, minute) =
             text.split_once(':').filter(|(h, m)| h.len() == 2 && m.len() == 2).ok_or_else(format_error)?;
-        let (hour, minute): (u8, u8) =
-            (hour.parse().map_err(|_| format_error())?, minute.parse().map_err(|_| format_error())?);
+        let hour: u8 = hour.parse().map_err(|_| format_error())?;
+        let minute: u8 = minute.parse().map_err(|_| format_error())?;
         let is_valid = hour < 24 && minute < 60 || (hour, minute) == (24, 0);
         is_valid.then(|| i64::from(hour) * 60 + i64::from(minute)).ok_or_else(format_error)
     };

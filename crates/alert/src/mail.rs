@@ -96,7 +96,8 @@ async fn connect_and_submit(
 
 async fn build_tls_client(email: &Email) -> Result<TlsClient, SmtpError> {
     let invalid = |error: String| SmtpError::Permanent(format!("parse TLS configuration: {error}"));
-    let (config, host) = (email.tls.clone().map_err(invalid)?, email.smarthost.host().to_owned());
+    let config = email.tls.clone().map_err(invalid)?;
+    let host = email.smarthost.host().to_owned();
     let client = tokio::task::spawn_blocking(move || TlsClient::new(&config, &host)).await;
     client.map_err(|error| invalid(error.to_string()))?.map_err(|error| invalid(error.to_string()))
 }
@@ -129,7 +130,8 @@ async fn resolve_port(port: &str) -> Result<u16, SmtpError> {
 fn service_port(services: &str, name: &str) -> Option<u16> {
     services.lines().find_map(|line| {
         let mut words = line.split('#').next()?.split_whitespace();
-        let (service, port) = (words.next()?, words.next()?.strip_suffix("/tcp")?);
+        let service = words.next()?;
+        let port = words.next()?.strip_suffix("/tcp")?;
         words.chain([service]).any(|word| word.eq_ignore_ascii_case(name)).then(|| port.parse().ok())?
     })
 }

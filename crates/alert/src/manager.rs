@@ -331,7 +331,8 @@ impl Alerting {
 
     /// Expires a silence. Returns `false` if no visible silence has this ID.
     pub async fn expire_silence(&self, id: &str) -> Result<bool, Failure> {
-        let (id, tenant) = (id.to_owned(), self.tenant.clone());
+        let id = id.to_owned();
+        let tenant = self.tenant.clone();
         self.update_and_persist(move |_, core, now| {
             !is_foreign_silence(&core.state, &id, tenant.as_ref()) && core.state.expire_silence(&id, now)
         })
@@ -394,7 +395,8 @@ fn ingest_alerts(
     now: i64,
 ) -> IntakeReport {
     let metrics = &shared.metrics;
-    let (mut valid, mut invalid) = (Vec::with_capacity(alerts.len()), Vec::new());
+    let mut valid = Vec::with_capacity(alerts.len());
+    let mut invalid = Vec::new();
 
     for mut alert in alerts {
         if alert.starts_at == 0 {

@@ -67,7 +67,9 @@ pub fn matchers_text(matchers: &[Matcher]) -> String {
 
 /// Formats a matcher as `a="b"`.
 pub fn matcher_text(matcher: &Matcher) -> String {
-    let (name, operator, value) = (matcher.name(), matcher.op().as_str(), matcher.value());
+    let name = matcher.name();
+    let operator = matcher.op().as_str();
+    let value = matcher.value();
     if name.contains(is_reserved) {
         return format!("{}{operator}{}", golang::quote(name), golang::quote(value));
     }
@@ -83,8 +85,10 @@ fn parse_classic_list(text: &str) -> Result<Vec<Matcher>, String> {
     let text = text.strip_prefix('{').unwrap_or(text);
     let text = text.strip_suffix('}').unwrap_or(text);
 
-    let (mut parts, mut start) = (Vec::new(), 0);
-    let (mut in_quotes, mut is_escaped) = (false, false);
+    let mut parts = Vec::new();
+    let mut start = 0;
+    let mut in_quotes = false;
+    let mut is_escaped = false;
     for (offset, c) in text.char_indices() {
         match c {
             ',' if !in_quotes => {
@@ -118,7 +122,8 @@ fn parse_classic_matcher(text: &str) -> Result<Matcher, String> {
     let (op, raw) = found.ok_or_else(format_error)?;
 
     let quote_error = || format!("matcher value contains unescaped double quote: {raw}");
-    let (mut inner, mut is_quote_open) = (raw, false);
+    let mut inner = raw;
+    let mut is_quote_open = false;
     if let Some(rest) = raw.strip_prefix('"') {
         (inner, is_quote_open) = (rest, true);
     }

@@ -206,7 +206,9 @@ async fn record_outcome(
         instead_of = std::mem::replace(&mut key.receiver, receiver.to_owned());
     }
 
-    let (integration, group, alerts) = (&key.integration, &key.group, notification.alerts.len());
+    let integration = &key.integration;
+    let group = &key.group;
+    let alerts = notification.alerts.len();
     let loaded = Arc::clone(&shared.loaded.lock());
     let tenant = loaded
         .config

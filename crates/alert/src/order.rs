@@ -8,7 +8,8 @@ use model::Labels;
 /// `instance` sorts last.
 pub(crate) fn compare_alerts(a: &Labels, b: &Labels) -> Ordering {
     let by_label = |name: &str| {
-        let (a, b) = (a.get(name), b.get(name));
+        let a = a.get(name);
+        let b = b.get(name);
         (a.is_none(), a).cmp(&(b.is_none(), b))
     };
     by_label("job").then_with(|| by_label("instance")).then_with(|| compare_labels(a, b))

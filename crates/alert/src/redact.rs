@@ -149,7 +149,8 @@ fn normalize_for_matching(text: &str) -> String {
 /// Decodes URL, JSON and HTML escapes in `text`, nested up to three levels deep.
 fn decode_escapes(text: &str) -> String {
     (0..3).fold(text.to_owned(), |text, _| {
-        let (mut out, mut rest) = (Vec::with_capacity(text.len()), text.as_str());
+        let mut out = Vec::with_capacity(text.len());
+        let mut rest = text.as_str();
         while let Some(first) = rest.chars().next() {
             let byte = rest.strip_prefix('%').and_then(|hex| u8::from_str_radix(hex.get(..2)?, 16).ok());
             let length = if let Some(byte) = byte {

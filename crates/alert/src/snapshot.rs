@@ -153,7 +153,8 @@ impl Snapshot {
     ) -> Vec<GroupStatus> {
         let mut groups = Vec::new();
         for table in &self.tables {
-            let (sources, routes) = (table.inhibit_sources(), table.loaded.config.all_routes());
+            let sources = table.inhibit_sources();
+            let routes = table.loaded.config.all_routes();
             let status = |alert: &&Alert| {
                 let mut status = table.alert_status(alert, &sources);
                 status.receivers.retain(|name| receiver_filter(name));

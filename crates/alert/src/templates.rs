@@ -36,7 +36,8 @@ impl NotificationTemplates {
     /// replaces an earlier one of the same name. The text outside a file's definitions becomes a
     /// template with the file's base name.
     pub fn new<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self, TemplateError> {
-        let (mut templates, functions) = (Templates::default(), TemplateFunctions::default());
+        let mut templates = Templates::default();
+        let functions = TemplateFunctions::default();
         templates.add("default.tmpl", DEFAULT_TEMPLATES, &functions)?;
         for (path, text) in files {
             let name = Path::new(path).file_name().and_then(|name| name.to_str()).unwrap_or(path);

@@ -341,7 +341,8 @@ mod tests {
         #[test]
         fn fast_number_formatting_matches_push_api_float(bits in any::<u64>(), small in -1e6f64..1e6, cents in any::<i32>()) {
             for value in [f64::from_bits(bits), small, f64::from(cents) / 100.0, f64::from(cents), f64::from(cents) * 1e14] {
-                let (mut fast, mut plain) = (String::new(), String::new());
+                let mut fast = String::new();
+                let mut plain = String::new();
                 push_number(&mut fast, value);
                 number::push_api_float(&mut plain, value);
                 prop_assert_eq!(fast, plain);
@@ -425,8 +426,8 @@ mod tests {
     #[test]
     fn every_character_round_trips_at_any_position() {
         for (c, at) in ('\0'..='ÿ').flat_map(|c| (0..20).map(move |at| (c, at))) {
-            let (text, mut json) =
-                (format!("{}{c}{}", "a".repeat(at), "b".repeat(at * 7 % 11)), String::new());
+            let text = format!("{}{c}{}", "a".repeat(at), "b".repeat(at * 7 % 11));
+            let mut json = String::new();
             push_string(&mut json, &text);
             assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
         }

@@ -134,7 +134,8 @@ impl ApiError {
 
     /// Changes the status to 503, which remote write and OTLP clients retry.
     pub(crate) fn into_retryable(self) -> Self {
-        let (status, retry_after) = (Some(StatusCode::SERVICE_UNAVAILABLE), Some(Duration::from_secs(1)));
+        let status = Some(StatusCode::SERVICE_UNAVAILABLE);
+        let retry_after = Some(Duration::from_secs(1));
         Self { status, retry_after, ..self }
     }
 

@@ -18,7 +18,9 @@ pub(crate) fn to_prometheus_text(openmetrics: &str) -> String {
         };
 
         let mut words = comment.splitn(3, ' ');
-        let (kind, name, rest) = (words.next(), words.next().unwrap_or(""), words.next().unwrap_or(""));
+        let kind = words.next();
+        let name = words.next().unwrap_or("");
+        let rest = words.next().unwrap_or("");
         match kind {
             Some("HELP") => help = Some((name, rest)),
             Some("TYPE") => {

@@ -321,7 +321,8 @@ fn add_write_routes(table: RouteTable) -> RouteTable {
 
 /// Returns the gRPC route. It is not among [`all_endpoints`], which describe plain HTTP.
 fn grpc_routes() -> RouteTable {
-    let (summary, handler) = ("OTLP metrics receiver over gRPC", post(otlp::grpc::export_metrics));
+    let summary = "OTLP metrics receiver over gRPC";
+    let handler = post(otlp::grpc::export_metrics);
     RouteTable::with_prefix("").with_scope(AccessScope::TenantWrite).add_route(
         otlp::grpc::PATH,
         POST,

@@ -53,8 +53,10 @@ pub type OnProgress<'a> = dyn FnMut(&BackupProgress) + Send + 'a;
 
 impl fmt::Display for BackupProgress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ((done, groups), (transferred, files)) = (self.groups, self.day_files);
-        let (mib, unchanged) = (self.bytes as f64 / f64::from(1 << 20), files.saturating_sub(transferred));
+        let (done, groups) = self.groups;
+        let (transferred, files) = self.day_files;
+        let mib = self.bytes as f64 / f64::from(1 << 20);
+        let unchanged = files.saturating_sub(transferred);
 
         write!(
             f,

@@ -319,7 +319,8 @@ impl Upload<'_, '_> {
 
     async fn spawn_upload(&mut self, key: String, bytes: Vec<u8>) -> Result<(), Failure> {
         self.wait_for_uploads(CONCURRENCY - 1).await?;
-        let (repository, size) = (self.repository.clone(), bytes.len() as u64);
+        let repository = self.repository.clone();
+        let size = bytes.len() as u64;
         self.requests.spawn(async move { repository.put(&key, bytes).await.map(|()| size) });
         Ok(())
     }

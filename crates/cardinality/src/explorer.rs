@@ -55,7 +55,8 @@ pub struct Explorer {
 impl Explorer {
     /// Creates the explorer and registers it to handle scan requests from other nodes.
     pub fn start(replication: &Arc<Replication>) -> Arc<Self> {
-        let (requests, scans) = (FairSemaphore::new(CONCURRENCY), FairSemaphore::new(CONCURRENCY));
+        let requests = FairSemaphore::new(CONCURRENCY);
+        let scans = FairSemaphore::new(CONCURRENCY);
         let explorer = Arc::new(Self { replication: Arc::downgrade(replication), requests, scans });
         replication.coordinator().register_handler(TOPIC, Arc::clone(&explorer) as _);
         explorer

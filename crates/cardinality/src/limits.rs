@@ -152,7 +152,8 @@ impl Limiter {
     /// Checks the memory usage, expires old state and reports the usage of each led shard. Fails
     /// once the node is stopping.
     fn run_periodic_checks(self: &Arc<Self>) -> Result<(), Failure> {
-        let (replication, now) = (upgrade_if_running(&self.replication)?, self.clock.monotonic_time());
+        let replication = upgrade_if_running(&self.replication)?;
+        let now = self.clock.monotonic_time();
         self.check_memory(&replication)?;
         self.growth.lock().retain(|_, sketch| !sketch.is_expired(now));
         self.allowance.lock().renew_if_due(now);
@@ -161,7 +162,8 @@ impl Limiter {
         let shards = replication.led_shards();
         led_shards.retain(|id, _| shards.iter().any(|(shard, _)| shard.id() == *id));
         for (shard, term) in shards {
-            let (limiter, led) = (Arc::clone(self), led_shards.entry(shard.id()).or_default().clone());
+            let limiter = Arc::clone(self);
+            let led = led_shards.entry(shard.id()).or_default().clone();
             tokio::spawn(async move {
                 // Later ticks try again, and must not pile up behind a slow request.
                 let account =
@@ -252,8 +254,9 @@ impl Limiter {
     }
 
     async fn handle_reservation(&self, request: &Reservation) -> Result<Vec<u64>, Failure> {
-        let (tenant, shards, now) =
-            (request.tenant.as_str(), self.shard_count()?, self.clock.monotonic_time());
+        let tenant = request.tenant.as_str();
+        let shards = self.shard_count()?;
+        let now = self.clock.monotonic_time();
         let Some((_, limit)) = request.claims.scopes.iter().find(|(scope, _)| *scope == Scope::CreatedToday)
         else {
             return self.lock_ledger()?.reserve_capacity(request, shards, now);
@@ -294,8 +297,10 @@ impl Limiter {
     /// Returns (tenant, usage) pairs for `only_tenant`, or for all tenants if it is `None`. Fails
     /// unless this node keeps the ledger.
     fn collect_usage(&self, only_tenant: Option<&str>) -> Result<Vec<(String, LimitUsage)>, Failure> {
-        let (table, now) = (self.limits.load(), self.clock.monotonic_time());
-        let (mut ledger, mut usages) = (self.lock_ledger()?, Vec::new());
+        let table = self.limits.load();
+        let now = self.clock.monotonic_time();
+        let mut ledger = self.lock_ledger()?;
+        let mut usages = Vec::new();
         for (tenant, account) in &mut ledger.tenants {
             if only_tenant.is_none_or(|only_tenant| only_tenant == tenant) {
                 self.restore_daily_count(tenant, &mut account.created)?;

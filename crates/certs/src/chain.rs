@@ -94,7 +94,8 @@ impl<'a, 'c> ChainSearch<'a, 'c> {
     /// Whether the last certificate of `chain` is signed by a root, or by an intermediate that
     /// chains to a root.
     fn leads_to_root(&mut self, chain: &mut Vec<&'a ParsedCert<'c>>) -> bool {
-        let (roots, intermediates) = (self.roots, self.intermediates);
+        let roots = self.roots;
+        let intermediates = self.intermediates;
         if roots.iter().any(|root| self.is_valid_issuer(chain, root)) {
             return true;
         }

@@ -185,8 +185,10 @@ fn handshake_with_client_cert(
 
 #[test]
 fn client_certificates_are_verified_as_in_go() {
-    let (ca, other) = (Authority::new("ca"), Authority::new("other"));
-    let (self_signed_ca, self_signed_leaf) = (self_signed("client", true), self_signed("client", false));
+    let ca = Authority::new("ca");
+    let other = Authority::new("other");
+    let self_signed_ca = self_signed("client", true);
+    let self_signed_leaf = self_signed("client", false);
     let pinned = other.issue(&cert_params("pinned", false));
     let mut for_servers = cert_params("x", false);
     for_servers.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
@@ -267,7 +269,8 @@ fn handshake_with_server_cert(
 #[test]
 fn server_certificates_are_verified_as_in_go() {
     let ca = Authority::new("ca");
-    let (self_signed_ca, ip_cert) = (self_signed("a.example", true), self_signed("127.0.0.1", true));
+    let self_signed_ca = self_signed("a.example", true);
+    let ip_cert = self_signed("127.0.0.1", true);
     let v1_cert = ca.issue_v1(["2020", "2120"]);
     let wildcard = self_signed("*.example", true);
 

@@ -19,7 +19,8 @@ pub(crate) fn packed_len(count: usize, width: u32) -> usize {
 pub(crate) fn pack(values: &[u64], width: u32, out: &mut Vec<u8>) {
     let start = out.len();
     let end = start + packed_len(values.len(), width);
-    let (mut word, mut filled) = (0u64, 0u32);
+    let mut word = 0u64;
+    let mut filled = 0u32;
     for &value in values {
         debug_assert!(width == 64 || value >> width == 0, "values fit their width");
         word |= value << filled;
@@ -77,7 +78,8 @@ fn unpack_wide(bytes: &[u8], width: usize, out: &mut Block) {
     let mut padded = [0u8; 4 * 64 + 16];
     padded[..4 * width].copy_from_slice(&bytes[..4 * width]);
     for (i, value) in out.iter_mut().enumerate() {
-        let (offset, shift) = (i * width / 8, i * width % 8);
+        let offset = i * width / 8;
+        let shift = i * width % 8;
         let mut word = [0; 16];
         word.copy_from_slice(&padded[offset..offset + 16]);
         let bits = u128::from_le_bytes(word) >> shift;

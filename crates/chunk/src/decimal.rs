@@ -152,7 +152,8 @@ mod tests {
     use super::*;
 
     fn assert_detected(values: &[f64], expected: Option<(u8, &[i64], &[u32])>) {
-        let (mut ints, mut exception_rows) = (Vec::new(), Vec::new());
+        let mut ints = Vec::new();
+        let mut exception_rows = Vec::new();
         let found = detect_exponent(values, &mut ints, &mut exception_rows);
         assert_eq!(found.map(|e| (e, &ints[..], &exception_rows[..])), expected, "{values:?}");
     }

@@ -156,7 +156,8 @@ fn detect_near_decimals(
         ordered_bits(value.to_bits()).wrapping_sub(ordered_bits(decimal.to_bits()))
     };
 
-    let (mut exponent, mut failures) = (0, 0);
+    let mut exponent = 0;
+    let mut failures = 0;
     for i in 0..values.len().min(8) {
         let value = values[i * values.len() / values.len().min(8)];
         let fits = |e: &u8| {
@@ -284,7 +285,8 @@ pub(crate) fn decode(
     }
 
     let tag = *bytes.first().ok_or(ChunkError::Truncated(0))?;
-    let (mut reader, rows) = (Reader::new(bytes), runs.iter().map(Range::len).sum::<usize>());
+    let mut reader = Reader::new(bytes);
+    let rows = runs.iter().map(Range::len).sum::<usize>();
     match tag & 15 {
         tag if tag == Tag::Decimal as u8
             || tag == Tag::NearDecimal as u8

@@ -111,7 +111,8 @@ fn plan_block(values: &[u64]) -> Plan {
     let longest = 64 - lengths.leading_zeros();
     let bytes_at = |width: u32| bits::packed_len(values.len(), width) + 1;
     let mut best = Plan { bytes: bytes_at(longest) as u16, width: longest as u8, patches: 0, patch_code: 0 };
-    let (mut width, mut patches) = (longest, 0u32);
+    let mut width = longest;
+    let mut patches = 0u32;
     while width > 0 {
         patches += u32::from(counts[width as usize]);
         if patches > MAX_PATCHES {
@@ -133,7 +134,8 @@ fn plan_block(values: &[u64]) -> Plan {
 }
 
 fn write_block(values: &[u64], plan: Plan, scratch: &mut Block, out: &mut Vec<u8>) {
-    let (width, patches) = (u32::from(plan.width), u32::from(plan.patches));
+    let width = u32::from(plan.width);
+    let patches = u32::from(plan.patches);
     if patches == 0 {
         out.push(plan.width);
         bits::pack(values, width, out);
@@ -292,7 +294,8 @@ impl Packer {
     /// divisor).
     fn normalize_values(&mut self, values: &[i64]) -> (i64, i64, u64) {
         let first = values[0];
-        let (mut min, mut max) = (first, first);
+        let mut min = first;
+        let mut max = first;
         for &value in values {
             min = min.min(value);
             max = max.max(value);
@@ -491,16 +494,19 @@ pub(crate) fn decode(
         }
     };
 
-    let (mut value, mut step) = (header.base, header.parameter.wrapping_mul(header.divisor));
+    let mut value = header.base;
+    let mut step = header.parameter.wrapping_mul(header.divisor);
     sink(runs, 0, &[value, value.wrapping_add(step)][..implicit]);
     if header.kind == DeltaKind::DeltaOfDelta {
         value = value.wrapping_add(step);
     }
 
     let divisor = header.divisor;
-    let (mut words, mut ints) = ([0u64; BLOCK_LEN], [0i64; BLOCK_LEN]);
+    let mut words = [0u64; BLOCK_LEN];
+    let mut ints = [0i64; BLOCK_LEN];
     for block in 0..blocks {
-        let (first, len) = (implicit + block * BLOCK_LEN, (packed - block * BLOCK_LEN).min(BLOCK_LEN));
+        let first = implicit + block * BLOCK_LEN;
+        let len = (packed - block * BLOCK_LEN).min(BLOCK_LEN);
         runs = &runs[runs.iter().take_while(|run| run.end <= first).count()..];
         let Some(run) = runs.first() else { break };
 

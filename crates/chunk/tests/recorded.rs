@@ -22,13 +22,17 @@ fn recorded_values_round_trip_and_compress_well() {
     };
 
     let mut encoder = Encoder::new();
-    let (mut bytes, mut out) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut out = Vec::new();
     for rows_per_block in [32, 120, 480] {
-        let (mut samples, mut size, mut by_tag) = (0usize, 0usize, [(0usize, 0usize); 16]);
+        let mut samples = 0usize;
+        let mut size = 0usize;
+        let mut by_tag = [(0usize, 0usize); 16];
         let files = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
         for path in files.filter(|path| path.extension() == Some(OsStr::new("f64"))) {
             let words = read_u64_words(&path);
-            let (rows, columns) = (words[0] as usize, words[1] as usize);
+            let rows = words[0] as usize;
+            let columns = words[1] as usize;
             let cells = &words[2 + rows..];
             assert_eq!(cells.len(), rows * columns, "{}", path.display());
 

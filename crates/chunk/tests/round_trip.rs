@@ -279,7 +279,9 @@ proptest! {
             *first = *first & 0xf0 | tag;
         }
 
-        let (mut values, mut timestamps, mut histograms) = (Vec::new(), Vec::new(), Vec::new());
+        let mut values = Vec::new();
+        let mut timestamps = Vec::new();
+        let mut histograms = Vec::new();
         if decode_values(&bytes, count, &mut values).is_ok() {
             prop_assert_eq!(values.len(), count);
         }

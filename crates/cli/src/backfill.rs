@@ -117,7 +117,8 @@ async fn backfill_rules(command: Backfill) -> Result<(), String> {
             let summary = request_backfill(&server, &name, rules, command.interval, from, until).await?;
 
             let count = |key: &str| summary[key].as_u64().unwrap_or_default();
-            let (samples, rejected) = (count("samples"), count("rejected"));
+            let samples = count("samples");
+            let rejected = count("rejected");
             let rejection = match summary["firstReason"].as_str() {
                 Some(reason) if rejected > 0 => format!(", {rejected} not stored: {reason}"),
                 _ => String::new(),

@@ -98,7 +98,8 @@ pub fn run(args: Vec<String>) -> ExitCode {
 
     #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
     let env = |name: &str| std::env::var(name).ok();
-    let (mut all_valid, mut has_lint_findings) = (true, false);
+    let mut all_valid = true;
+    let mut has_lint_findings = false;
     for file in &options.files {
         let report = check_config_file(file, &options, &enabled.parser, &env);
         print!("{}", report.stdout);

@@ -146,7 +146,8 @@ async fn dump_samples(command: Dump, start: i64, end: i64) -> Result<(), String>
                 write_batch(&mut writer, &batch, &selectors[..index])?;
                 if last_progress.elapsed() >= PROGRESS_INTERVAL {
                     last_progress = Instant::now();
-                    let (name, read_until) = (escape_for_terminal(name), format_rfc3339(reader.from - 1));
+                    let name = escape_for_terminal(name);
+                    let read_until = format_rfc3339(reader.from - 1);
                     eprintln!(
                         "{done} of {} metrics, {} samples; {name} up to {read_until}",
                         metrics.len(),
@@ -219,7 +220,8 @@ async fn fetch_metric_names(
 
 /// Finds a time shortly before the oldest sample from `start` on, by bisection.
 async fn find_data_start(client: &Client, start: i64, end: i64) -> Result<i64, String> {
-    let (mut empty, mut filled) = (start.max(EARLIEST), end);
+    let mut empty = start.max(EARLIEST);
+    let mut filled = end;
     while filled.saturating_sub(empty) > FIRST_WINDOW {
         let middle = empty.midpoint(filled);
         if fetch_metric_names(client, &Selector::default(), (empty, middle), Some(1)).await?.is_empty() {
@@ -255,7 +257,8 @@ enum ReadError {
 impl Reader<'_> {
     #[allow(clippy::print_stderr, reason = "this is the command line")]
     async fn next_batch(&mut self) -> Result<Option<WriteBatch>, String> {
-        let (mut retries, mut has_shrunk) = (0, false);
+        let mut retries = 0;
+        let mut has_shrunk = false;
         while self.from <= self.end {
             let begin = self.from.max(self.data_start).min(self.end);
             let until = begin.saturating_add(self.window - 1).min(self.end);

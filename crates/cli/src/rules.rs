@@ -93,7 +93,8 @@ pub fn check_rule_files(args: Vec<String>) -> ExitCode {
     let (options, _) = enable_features(&command.enable_feature);
     let lenient = command.ignore_unknown_fields;
 
-    let (mut broken, mut linted) = (false, false);
+    let mut broken = false;
+    let mut linted = false;
     let mut print_report = |report: CheckReport| {
         print!("{}", report.stdout);
         eprint!("{}", report.stderr);
@@ -141,7 +142,8 @@ pub fn run_rule_tests(args: Vec<String>) -> ExitCode {
 
     let (options, features) = enable_features(&command.enable_feature);
     let engine = LocalEngine { options, features };
-    let (clock, print_debug) = (SystemClock::new(), |text: String| eprintln!("DEBUG: {text}"));
+    let clock = SystemClock::new();
+    let print_debug = |text: String| eprintln!("DEBUG: {text}");
     let test_options = TestOptions {
         selected: &selected,
         lenient: command.ignore_unknown_fields,
@@ -149,7 +151,8 @@ pub fn run_rule_tests(args: Vec<String>) -> ExitCode {
         debug: command.debug.then_some((&clock, &print_debug)),
     };
 
-    let (mut all_passed, mut suites) = (true, String::new());
+    let mut all_passed = true;
+    let mut suites = String::new();
     for file in &command.files {
         println!("Processing test file: {}", file.display());
         let results = run_test_file(file, test_options, &engine);

@@ -173,7 +173,8 @@ fn read_selectors(item: &mut Section<'_>) -> Vec<(String, Vec<Matcher>)> {
 
 /// Reads `outputs`. Returns the outputs and the arguments of `quantiles(…)`.
 fn read_outputs(item: &mut Section<'_>) -> (Vec<AggregationOutput>, Vec<f64>) {
-    let (mut names, mut quantiles) = (item.read_texts("outputs"), Vec::new());
+    let mut names = item.read_texts("outputs");
+    let mut quantiles = Vec::new();
     for name in names.iter_mut().filter(|name| name.starts_with("quantiles")) {
         let arguments =
             name.strip_prefix("quantiles(").and_then(|rest| rest.strip_suffix(')')).unwrap_or_default();

@@ -79,7 +79,8 @@ pub(crate) fn read_sns_auth(section: &mut Section<'_>, mut http: HttpConfig) -> 
 
 fn read_sigv4_keys(section: &mut Section<'_>) -> Sigv4 {
     let region = section.read_text("region").unwrap_or_default();
-    let (id, secret) = (section.read_text("access_key"), section.read_secret("secret_key"));
+    let id = section.read_text("access_key");
+    let secret = section.read_secret("secret_key");
     if id.is_some() != secret.is_some() {
         let message = "must provide a AWS SigV4 Access key and Secret Key if credentials are specified in the SigV4 config";
         section.report_problem("", message);
@@ -139,9 +140,10 @@ fn read_azuread(item: &mut Section<'_>) -> Option<Provider> {
     let scope = section.read_text("scope");
     item.put_effective("azuread", section.finish());
 
-    let ((_, login, monitor), (client_id, tenant_id, credential)) = (cloud?, methods.pop()?);
-    let (scope, environment) =
-        (scope.unwrap_or_else(|| monitor.into()), azure::read_environment(item.reader.env));
+    let (_, login, monitor) = cloud?;
+    let (client_id, tenant_id, credential) = methods.pop()?;
+    let scope = scope.unwrap_or_else(|| monitor.into());
+    let environment = azure::read_environment(item.reader.env);
     Some(Provider::Azure(AzureAd {
         login: login.into(),
         scope,
@@ -167,8 +169,8 @@ fn read_azure_credential(key: &str, method: &mut Section<'_>) -> Credential {
                 let message = format!("{}: {}", method.path_of(password_key), azure::NO_PKCS12);
                 method.reader.report_unsupported(method.position_of(password_key), &message);
             }
-            let (files, send_chain) =
-                (files.into_iter().flatten().collect(), method.read_flag("send_certificate_chain"));
+            let files = files.into_iter().flatten().collect();
+            let send_chain = method.read_flag("send_certificate_chain");
             Credential::Certificate(Certificate { files, has_password, send_chain })
         }
     }
@@ -178,8 +180,8 @@ fn read_google_iam(item: &mut Section<'_>) -> Option<Provider> {
     let mut section = item.subsection("google_iam")?;
     let credentials_file = read_credentials_path(&mut section, "credentials_file");
     item.put_effective("google_iam", section.finish());
-    let (scope, environment) =
-        ("https://www.googleapis.com/auth/monitoring.write", google::read_environment(item.reader.env));
+    let scope = "https://www.googleapis.com/auth/monitoring.write";
+    let environment = google::read_environment(item.reader.env);
     Some(Provider::Google(GoogleIam { credentials_file, scope, environment }))
 }
 

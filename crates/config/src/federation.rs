@@ -126,7 +126,8 @@ fn read_pushdown(region: &mut Section<'_>, kind: StoreKind) -> StorePushdown {
 /// Reads a list of global rule or SLO files. Each entry is a pattern, or a mapping with `path` and
 /// `partial_response`.
 pub(crate) fn read_global_files(federation: &mut Section<'_>, key: &str) -> Vec<(String, RuleScope)> {
-    let (mut files, mut effective) = (Vec::new(), Vec::new());
+    let mut files = Vec::new();
+    let mut effective = Vec::new();
     for (index, item) in federation.read_list_items(key).into_iter().enumerate() {
         let mut entry = match item.text() {
             Some(_) => federation.empty_subsection(key),

@@ -53,7 +53,8 @@ fn read_auth(section: &mut Section<'_>) -> Auth {
     if let [.., last] = present.as_slice()
         && present.len() > 1
     {
-        let (configured, allowed) = (present.join(" and "), AUTH_KEYS.join(", "));
+        let configured = present.join(" and ");
+        let allowed = AUTH_KEYS.join(", ");
         section.report_problem(
             last,
             format!("{configured} are configured together: at most one of {allowed} is allowed"),
@@ -68,7 +69,8 @@ fn read_auth(section: &mut Section<'_>) -> Auth {
     let token = section.read_raw_text("bearer_token").filter(|token| !token.is_empty()).map(Secret::new);
     let file = section.read_raw_text("bearer_token_file").filter(|file| !file.is_empty());
     // Every key is read, so that an empty one is not reported as unknown.
-    let (basic, authorization) = (section.subsection("basic_auth"), section.subsection("authorization"));
+    let basic = section.subsection("basic_auth");
+    let authorization = section.subsection("authorization");
     if let Some(basic) = basic {
         return read_basic_auth(section, basic);
     }

@@ -143,8 +143,9 @@ pub(crate) fn read_isobar_block(top: &mut Section<'_>) -> Isobar {
 }
 
 fn read_retention_rule(item: &mut Section<'_>) -> RetentionRule {
-    let (selector, tenant, time_ms) =
-        (item.read_text("match"), item.read_text("tenant"), item.read_duration_or("time", 0));
+    let selector = item.read_text("match");
+    let tenant = item.read_text("tenant");
+    let time_ms = item.read_duration_or("time", 0);
     if selector.is_none() && tenant.is_none() {
         item.report_problem("match", "a retention rule requires a match or a tenant");
     }

@@ -159,7 +159,8 @@ impl LoadedConfig {
         let tree = parse_yaml(text).map_err(|problem| problem.message)?;
         let reader = Reader::new(Path::new(""), env);
         let mut top = Section::new(&reader, &tree, "");
-        let (mut jobs, mut job_yaml) = (Vec::new(), BTreeMap::new());
+        let mut jobs = Vec::new();
+        let mut job_yaml = BTreeMap::new();
         read_scrape_configs(&mut top, &self.global, &mut jobs, &mut job_yaml, title);
         let added = top.finish();
 
@@ -308,7 +309,8 @@ fn load_main_file(
     engine::read_runtime(&mut top);
     let rule_files = read_file_patterns(&mut top, "rule_files", "rule");
     let scrape_config_patterns = read_file_patterns(&mut top, "scrape_config_files", "scrape config");
-    let (mut jobs, mut job_yaml) = (Vec::new(), BTreeMap::new());
+    let mut jobs = Vec::new();
+    let mut job_yaml = BTreeMap::new();
     read_scrape_configs(&mut top, &global, &mut jobs, &mut job_yaml, file);
 
     let storage = engine::read_storage(&mut top);
@@ -467,7 +469,8 @@ pub fn check_agent_config(loaded: &LoadedConfig) -> Result<(), String> {
 /// Validates the static and file-discovered targets, and the certificates and proxies that jobs
 /// use. Returns the problems, and warnings about missing discovery files.
 pub fn check_targets(loaded: &LoadedConfig) -> (Vec<String>, Vec<String>) {
-    let (mut problems, mut warnings) = (Vec::new(), Vec::new());
+    let mut problems = Vec::new();
+    let mut warnings = Vec::new();
     for job in &loaded.scrape.jobs {
         problems.extend(scrape_job::check_static_targets(job).err());
         problems.extend(find_job_client_errors(job));

@@ -223,7 +223,8 @@ mod tests {
         let limits = "{query_timeout: 30s, max_query_samples: 7, max_query_memory: 1MiB}";
         let loaded =
             load(&format!("{{limits: {limits}, overrides: {{a: {{max_query_memory: 0}}}}}}")).unwrap();
-        let (a, b) = (loaded.isobar.limits.for_tenant("a"), loaded.isobar.limits.for_tenant("b"));
+        let a = loaded.isobar.limits.for_tenant("a");
+        let b = loaded.isobar.limits.for_tenant("b");
         assert_eq!((a.query_timeout_ms, a.max_query_samples, a.max_query_memory), (30_000, 7, 0));
         assert_eq!(b.max_query_memory, 1 << 20);
     }

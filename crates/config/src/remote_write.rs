@@ -45,8 +45,8 @@ pub(crate) fn read_remote_write(top: &mut Section<'_>, global: &Global) -> Vec<R
             global.name_scheme(),
         );
         let name = read_unique_name(&mut item, &mut names, "remote write");
-        let (exemplars, histograms) =
-            (item.read_flag("send_exemplars"), item.read_flag("send_native_histograms"));
+        let exemplars = item.read_flag("send_exemplars");
+        let histograms = item.read_flag("send_native_histograms");
         let any_address = item.read_flag("round_robin_dns");
         let classic = item.read_flag("convert_nhcb_to_classic");
 

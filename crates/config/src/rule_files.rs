@@ -34,7 +34,9 @@ impl LoadedConfig {
         matched.sort_by(|a, b| a.0.cmp(&b.0));
 
         // Different patterns may reach the same file by different paths.
-        let (mut seen, mut files, mut scopes) = (BTreeMap::new(), Vec::new(), BTreeMap::new());
+        let mut seen = BTreeMap::new();
+        let mut files = Vec::new();
+        let mut scopes = BTreeMap::new();
         for (file, scope) in matched {
             scopes.insert(file.to_string_lossy().into_owned(), scope);
             match seen.insert(file.canonicalize().unwrap_or_else(|_| file.clone()), scope) {

@@ -288,7 +288,8 @@ fn read_external_labels(
 /// Expands `$name`, `${name}` and `$$` from the environment, like Go's `os.Expand`. Also returns
 /// the variables that are not set.
 fn expand_env_variables(text: &str, env: &dyn Fn(&str) -> Option<String>) -> (String, Vec<String>) {
-    let (mut out, mut unset) = (String::new(), Vec::new());
+    let mut out = String::new();
+    let mut unset = Vec::new();
     let mut rest = text;
     while let Some(at) = rest.find('$') {
         out.push_str(&rest[..at]);

@@ -61,7 +61,8 @@ impl ConfigSources {
 
     /// Atomically saves the cached files as the last good configuration, unless that is unchanged.
     pub fn save_last_good(&self, data_dir: &Path) -> io::Result<()> {
-        let (path, bytes) = (data_dir.join(LAST_GOOD_FILE), serde_json::to_vec(&*self.0.lock())?);
+        let path = data_dir.join(LAST_GOOD_FILE);
+        let bytes = serde_json::to_vec(&*self.0.lock())?;
         if std::fs::read(&path).is_ok_and(|saved| saved == bytes) {
             return Ok(());
         }

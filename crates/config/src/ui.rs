@@ -125,8 +125,8 @@ fn read_dashboard_config_maps(block: &mut Section<'_>) -> Option<DashboardConfig
     let mut section = block.subsection("dashboard_configmaps")?;
     let client = crate::http::read_client_config(&mut section, true);
     let access = read_api_access(&mut section, client, false);
-    let (namespaces, selector) =
-        (section.read_texts("namespaces"), section.read_text_or("selector", "grafana_dashboard"));
+    let namespaces = section.read_texts("namespaces");
+    let selector = section.read_text_or("selector", "grafana_dashboard");
     if let Err(problem) = check_label_selector(&selector) {
         section.report_problem("selector", problem);
     }

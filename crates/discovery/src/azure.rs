@@ -151,10 +151,8 @@ impl Azure {
                 None if properties.is_object() => return Ok(None),
                 Some(true) => {
                     let ip = &properties["ipConfigurations"][0]["properties"];
-                    let (private, public) = (
-                        scalar_text(&ip["privateIPAddress"]),
-                        scalar_text(&ip["publicIPAddress"]["properties"]["ipAddress"]),
-                    );
+                    let private = scalar_text(&ip["privateIPAddress"]);
+                    let public = scalar_text(&ip["publicIPAddress"]["properties"]["ipAddress"]);
                     if private.is_empty() {
                         let name = scalar_text(&value["name"]);
                         return Err(ApiError::other(format!("unable to find a private IP for VM {name}")));

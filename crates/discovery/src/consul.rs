@@ -85,7 +85,8 @@ impl Consul {
     }
 
     fn build_target(&self, name: &str, instance: &Value) -> TargetGroup {
-        let (node, service) = (&instance["Node"], &instance["Service"]);
+        let node = &instance["Node"];
+        let service = &instance["Service"];
         let mut labels = MetaLabels::new("__meta_consul_");
         labels.set_from_json(
             instance,

@@ -56,7 +56,8 @@ impl Gce {
             percent_encode(&self.zone)
         );
 
-        let (mut targets, mut next_token) = (Vec::new(), String::new());
+        let mut targets = Vec::new();
+        let mut next_token = String::new();
         loop {
             let options = [("filter", &*self.filter), ("pageToken", &*next_token)];
             let options = encode_query(options.into_iter().filter(|(_, value)| !value.is_empty()));

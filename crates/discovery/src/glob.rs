@@ -45,10 +45,12 @@ pub fn has_meta(pattern: &str) -> bool {
 
 /// Whether one path component matches one pattern component.
 fn matches_component(pattern: &str, name: &str) -> bool {
-    let (pattern, name): (Vec<char>, Vec<char>) = (pattern.chars().collect(), name.chars().collect());
+    let pattern: Vec<char> = pattern.chars().collect();
+    let name: Vec<char> = name.chars().collect();
 
     // Backtracks to the last star only, so the time is bounded by the product of the lengths.
-    let (mut p, mut n) = (0, 0);
+    let mut p = 0;
+    let mut n = 0;
     let mut star: Option<(usize, usize)> = None;
     while n < name.len() {
         let step = match pattern.get(p) {

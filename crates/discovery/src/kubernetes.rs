@@ -188,7 +188,8 @@ impl KubernetesSource {
                 // Skipped namespaces do not count against the source's health, because other nodes
                 // could not list them either.
                 self.health.set_dependencies(caches.watch_healths(&skipped));
-                let (started_at, current) = (Instant::now(), Arc::clone(&caches));
+                let started_at = Instant::now();
+                let current = Arc::clone(&caches);
                 let Ok(groups) = tokio::task::spawn_blocking(move || current.build_targets(&skipped)).await
                 else {
                     tracing::error!("failed to build Kubernetes targets");
@@ -275,7 +276,9 @@ impl Caches {
         let own_namespace = cluster.own_namespace().filter(|_| config.own_namespace);
         let scopes =
             client::namespaces_to_watch(config.namespaces.iter().map(String::as_str).chain(own_namespace));
-        let (role, attach, cluster_wide) = (config.role, config.attach, [None]);
+        let role = config.role;
+        let attach = config.attach;
+        let cluster_wide = [None];
 
         let is_slice = role == Role::EndpointSlice;
         let is_endpoint_role = is_slice || role == Role::Endpoints;

@@ -110,11 +110,9 @@ impl OpenStack {
         let mut floating_by_fixed = BTreeMap::new();
         let mut floating_ips = BTreeSet::new();
         for ip in list_all_pages(api, project, &format!("{network}floatingips"), "floatingips").await? {
-            let (port, fixed, public) = (
-                scalar_text(&ip["port_id"]),
-                scalar_text(&ip["fixed_ip_address"]),
-                scalar_text(&ip["floating_ip_address"]),
-            );
+            let port = scalar_text(&ip["port_id"]);
+            let fixed = scalar_text(&ip["fixed_ip_address"]);
+            let public = scalar_text(&ip["floating_ip_address"]);
             if let Some(device) = devices.get(&port).filter(|_| !fixed.is_empty()) {
                 floating_ips.insert(public.clone());
                 floating_by_fixed.insert((device.clone(), fixed), public);
@@ -230,7 +228,8 @@ fn instance_labels(server: &Value) -> Option<MetaLabels> {
 
 /// Fetches all pages and returns the items of their array `name`.
 async fn list_all_pages(api: &Api, project: &Project, url: &str, name: &str) -> Result<Vec<Value>, ApiError> {
-    let (mut items, mut url) = (Vec::new(), url.to_owned());
+    let mut items = Vec::new();
+    let mut url = url.to_owned();
     loop {
         let mut page: Value =
             api.send_for_json(Request::get(&url).header("x-auth-token", &project.token)?).await?;

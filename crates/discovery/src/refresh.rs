@@ -290,7 +290,8 @@ pub(crate) mod tests {
         let config = Refreshed { kind: Kind::Docker(docker), refresh, http: HttpConfig::default() };
         let context = Context::for_tests();
         let source = Source::new(&Discovery::Refreshed(Box::new(config)), &context);
-        let ((sender, mut updates), stop) = (mpsc::channel(1), CancellationToken::new());
+        let (sender, mut updates) = mpsc::channel(1);
+        let stop = CancellationToken::new();
         let running = tokio::spawn(source.run(0, sender, stop.clone()));
         assert_eq!(updates.recv().await.unwrap().groups.len(), 0, "a container without a network is none");
 

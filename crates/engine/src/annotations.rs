@@ -294,7 +294,8 @@ impl Annotations {
     }
 
     pub(crate) fn invalid_ratio(&mut self, got: f64, to: f64, span: Span) {
-        let (got, to) = (general(got), general(to));
+        let got = general(got);
+        let to = general(to);
         self.add_warning(
             &format!("ratio value should be between -1 and 1, got {got}, capping to {to}"),
             span,

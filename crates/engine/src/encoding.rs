@@ -52,7 +52,8 @@ impl Writer {
     /// Writes `labels` as the length of the prefix shared with `previous`, followed by the
     /// remaining bytes.
     pub(crate) fn write_labels(&mut self, labels: &Labels, previous: &Labels) {
-        let (new, old) = (labels.as_bytes(), previous.as_bytes());
+        let new = labels.as_bytes();
+        let old = previous.as_bytes();
         let shared = new.iter().zip(old).take_while(|(a, b)| a == b).count();
         self.write_varint(shared as u64);
         self.write_blob(&new[shared..]);

@@ -260,7 +260,8 @@ impl Groups {
             return Ok(());
         }
 
-        let (mut added_bytes, mut seen_bucket_kinds) = (0, [false; 2]);
+        let mut added_bytes = 0;
+        let mut seen_bucket_kinds = [false; 2];
         for (step, h) in
             column.histograms.iter().enumerate().filter_map(|(step, h)| Some((step, h.as_ref()?)))
         {

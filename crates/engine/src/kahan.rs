@@ -16,7 +16,8 @@ pub(crate) fn compensated_add(inc: f64, sum: f64, c: f64) -> (f64, f64) {
 /// Returns the sum of `values`, as `sum_over_time` computes it.
 #[inline]
 pub(crate) fn sum(values: &[f64]) -> f64 {
-    let (mut total, mut c) = (0.0, 0.0);
+    let mut total = 0.0;
+    let mut c = 0.0;
     for value in values {
         (total, c) = compensated_add(*value, total, c);
     }
@@ -27,7 +28,8 @@ pub(crate) fn sum(values: &[f64]) -> f64 {
 /// until the sum overflows, and incrementally from then on.
 #[inline]
 pub(crate) fn mean(values: &[f64]) -> f64 {
-    let (mut sum, mut c) = (values[0], 0.0);
+    let mut sum = values[0];
+    let mut c = 0.0;
     for (index, value) in values.iter().enumerate().skip(1) {
         let (next, next_c) = compensated_add(*value, sum, c);
         if next.is_infinite() {

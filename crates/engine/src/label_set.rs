@@ -51,7 +51,8 @@ impl<'a> Iterator for RawPairs<'a> {
 
 #[inline]
 fn split_length_prefixed(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
-    let (mut len, mut position) = (0usize, 0);
+    let mut len = 0usize;
+    let mut position = 0;
     loop {
         let byte = *bytes.get(position)?;
         len |= usize::from(byte & 0x7f) << (7 * position as u32).min(56);

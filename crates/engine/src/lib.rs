@@ -126,7 +126,8 @@ pub fn evaluate(
 ) -> Result<EvalResult, EvalError> {
     let plan = lower::lower(expr, grid, ctx)?;
     let annotations = RefCell::new(Annotations::default());
-    let (remote_results, select_options) = (distribute::no_remote_results(), eval::SelectOptions::default());
+    let remote_results = distribute::no_remote_results();
+    let select_options = eval::SelectOptions::default();
     let value = eval::retry_on_type_labels(&annotations, |type_labels| {
         eval::Evaluator {
             source,

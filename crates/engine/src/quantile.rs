@@ -258,7 +258,8 @@ pub(crate) fn native_quantile(q: f64, h: &Histogram) -> (f64, NanEffect) {
     if custom || (bucket.lower <= 0.0 && bucket.upper >= 0.0) {
         return (bucket.lower + (bucket.upper - bucket.lower) * fraction, nan_effect);
     }
-    let (lower, upper) = (bucket.lower.abs().log2(), bucket.upper.abs().log2());
+    let lower = bucket.lower.abs().log2();
+    let upper = bucket.upper.abs().log2();
     let value = if bucket.lower > 0.0 {
         f64::exp2(lower + (upper - lower) * fraction)
     } else {
@@ -286,8 +287,10 @@ pub(crate) fn native_fraction(lower: f64, upper: f64, h: &Histogram) -> (f64, Na
     }
 
     let custom = h.has_custom_buckets();
-    let (mut count, mut rank) = (0.0, 0.0);
-    let (mut low, mut high): (Option<f64>, Option<f64>) = (None, None);
+    let mut count = 0.0;
+    let mut rank = 0.0;
+    let mut low: Option<f64> = None;
+    let mut high: Option<f64> = None;
     let buckets = all_buckets(h);
     let mut rest = buckets.iter();
     for bucket in rest.by_ref() {
@@ -357,7 +360,8 @@ pub(crate) fn classic_fraction(lower: f64, upper: f64, buckets: &mut Vec<Classic
     }
 
     let mut rank = 0.0;
-    let (mut low, mut high): (Option<f64>, Option<f64>) = (None, None);
+    let mut low: Option<f64> = None;
+    let mut high: Option<f64> = None;
     let mut start = if buckets[0].upper <= 0.0 { f64::NEG_INFINITY } else { 0.0 };
     for b in buckets.iter() {
         let rank_at = |value: f64| {

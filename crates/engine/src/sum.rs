@@ -42,7 +42,8 @@ impl WideSum {
         let (mantissa, shift) =
             if exponent == 0 { (fraction, 0) } else { (fraction | 1 << 52, exponent - 1) };
 
-        let (limb, bit) = (shift / 64, shift % 64);
+        let limb = shift / 64;
+        let bit = shift % 64;
         let wide = u128::from(mantissa) << bit;
         let parts = [wide as u64, (wide >> 64) as u64];
         if bits >> 63 == 0 { self.add_at_limb(limb, parts) } else { self.sub_at_limb(limb, parts) }
@@ -63,7 +64,8 @@ impl WideSum {
     /// Divides by 2^`bits`. Bits that are shifted below bit 0 are lost.
     fn shift_right(&mut self, bits: usize) {
         let sign = if self.limbs[LIMBS - 1] >> 63 == 1 { u64::MAX } else { 0 };
-        let (limb_shift, bit_shift) = (bits / 64, bits % 64);
+        let limb_shift = bits / 64;
+        let bit_shift = bits % 64;
         let limb = |limbs: &[u64; LIMBS], index: usize| limbs.get(index).copied().unwrap_or(sign);
         for index in 0..LIMBS {
             let low = limb(&self.limbs, index + limb_shift) >> bit_shift;
@@ -145,7 +147,8 @@ impl WideSum {
 
 /// Returns the 64 bits that start at bit `position`.
 fn bits_at(limbs: &[u64; LIMBS], position: usize) -> u64 {
-    let (limb, bit) = (position / 64, position % 64);
+    let limb = position / 64;
+    let bit = position % 64;
     let low = limbs[limb] >> bit;
     if bit == 0 || limb + 1 == LIMBS { low } else { low | limbs[limb + 1] << (64 - bit) }
 }
@@ -205,7 +208,8 @@ impl ExactSums {
             let start = block * BLOCK;
             let high = &mut self.high[start..start + values.len()];
             let low = &mut self.low[start..start + values.len()];
-            let (mut sums, mut lows) = ([0.0; BLOCK], [0.0; BLOCK]);
+            let mut sums = [0.0; BLOCK];
+            let mut lows = [0.0; BLOCK];
             let mut fits = true;
             for i in 0..values.len() {
                 let value = if is_absent(values[i]) { 0.0 } else { values[i] };
@@ -301,7 +305,8 @@ impl ExactSums {
     /// Returns the sum at `step`, divided by 2^`scale_bits`, as an unevaluated sum of floats with
     /// the largest first. It is accurate to about 212 bits, except for terms that underflow.
     pub(crate) fn float_expansion(&self, step: usize, scale_bits: i32) -> [f64; 4] {
-        let (high, low) = (self.high[step], self.low[step]);
+        let high = self.high[step];
+        let low = self.low[step];
         let Some(wide) = self.wide.get(step).and_then(Option::as_ref) else {
             let (first, second) = two_sum(high, low);
             return [
@@ -490,7 +495,8 @@ impl WideSum {
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, Failure> {
         let sign = if reader.read_flag()? { u64::MAX } else { 0 };
-        let (low, len) = (usize::from(reader.read_u8()?), usize::from(reader.read_u8()?));
+        let low = usize::from(reader.read_u8()?);
+        let len = usize::from(reader.read_u8()?);
         if low + len > LIMBS {
             return Err(reader.corruption_error("a wide sum of too many limbs"));
         }
@@ -571,7 +577,8 @@ mod tests {
 
         #[test]
         fn adding_columns_equals_adding_single_values(columns in prop::collection::vec(prop::collection::vec(any_float(), 70), 1..6)) {
-            let (mut a, mut b) = (ExactSums::new(70), ExactSums::new(70));
+            let mut a = ExactSums::new(70);
+            let mut b = ExactSums::new(70);
             for column in &columns {
                 a.add_column(column);
                 column.iter().enumerate().for_each(|(step, v)| b.add(step, *v));

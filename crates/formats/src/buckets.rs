@@ -18,9 +18,11 @@ pub const MAX_SCHEMA: i8 = 8;
 /// index are summed, and empty buckets are omitted where that saves space. Returns `None` if an
 /// index does not fit in 32 bits.
 pub(crate) fn build_spans(buckets: impl IntoIterator<Item = (i64, f64)>) -> Option<(Vec<Span>, Vec<f64>)> {
-    let (mut spans, mut counts): (Vec<Span>, Vec<f64>) = (Vec::new(), Vec::new());
+    let mut spans: Vec<Span> = Vec::new();
+    let mut counts: Vec<f64> = Vec::new();
     // `end` is the index after the last bucket, and `last` is the index of the last bucket.
-    let (mut end, mut last) = (0i64, i64::MIN);
+    let mut end = 0i64;
+    let mut last = i64::MIN;
     for (index, count) in buckets {
         if count == 0.0 {
             continue;

@@ -395,8 +395,9 @@ mod tests {
         let check = |accept: &str, format: ExpositionFormat, escaping: NameEscaping| {
             assert_eq!(negotiate(accept), NegotiatedFormat { format, escaping }, "{accept}");
         };
-        let (text, utf8, plain) =
-            (ExpositionFormat::Prometheus, NameEscaping::AllowUtf8, NameEscaping::Underscores);
+        let text = ExpositionFormat::Prometheus;
+        let utf8 = NameEscaping::AllowUtf8;
+        let plain = NameEscaping::Underscores;
 
         check("", text, plain);
         check("*/*", text, plain);
@@ -478,7 +479,9 @@ mod tests {
 
         while !wire.is_done() {
             let mut family = wire.read_message("family").unwrap();
-            let (mut name, mut kind, mut metrics) = ("", 0, 0);
+            let mut name = "";
+            let mut kind = 0;
+            let mut metrics = 0;
             while !family.is_done() {
                 match family.read_tag().unwrap() {
                     (1, _) => name = family.read_string().unwrap(),

@@ -179,7 +179,8 @@ pub struct Digest {
 impl Digest {
     /// Computes the digest of the samples of `data` in `range`.
     pub fn from_samples(data: &SeriesData, range: TimeRange) -> Self {
-        let (seed, positions) = (xxh3_64(data.labels.as_bytes()), positions_in_range(data, range));
+        let seed = xxh3_64(data.labels.as_bytes());
+        let positions = positions_in_range(data, range);
         let mut digest = Self { samples: positions.len() as u64, checksum: 0 };
         for at in positions {
             let words = [data.timestamps[at] as u64, value_key(data, at), start_at(data, at) as u64];
@@ -228,8 +229,9 @@ pub fn encode(series: &[Series]) -> Vec<u8> {
 /// # Errors
 /// Fails if the request is invalid or exceeds the limits.
 pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, DecodeError> {
-    let (mut wire, mut size, mut series) =
-        (WireReader::new(body, "import request"), DecodedSize::new(limits), Vec::new());
+    let mut wire = WireReader::new(body, "import request");
+    let mut size = DecodedSize::new(limits);
+    let mut series = Vec::new();
     while !wire.is_done() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => {
@@ -245,7 +247,8 @@ pub fn decode(body: &[u8], limits: &RequestLimits) -> Result<Vec<Series>, Decode
 }
 
 fn decode_series(mut wire: WireReader<'_>, size: &mut DecodedSize) -> Result<Series, DecodeError> {
-    let (mut range, mut data) = (TimeRange { after: 0, until: 0 }, SeriesData::default());
+    let mut range = TimeRange { after: 0, until: 0 };
+    let mut data = SeriesData::default();
     while !wire.is_done() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => {

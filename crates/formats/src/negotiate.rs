@@ -241,7 +241,8 @@ pub(crate) fn find_parameter(header: &str, name: &str) -> Option<String> {
 
 /// Returns the parameters after the media type, split at semicolons outside quotes.
 fn split_parameters(header: &str) -> impl Iterator<Item = &str> {
-    let (mut quoted, mut escaped) = (false, false);
+    let mut quoted = false;
+    let mut escaped = false;
     let parts = header.split(move |character| {
         let was_escaped = escaped;
         escaped = quoted && !escaped && character == '\\';

@@ -332,7 +332,8 @@ mod tests {
             let bytes = encode_varint(value);
             prop_assert_eq!(WireReader::new(&bytes, "x").read_varint(), Ok(value));
 
-            let (packed, mut values) = ([&[bytes.len() as u8 + 2, 1], &bytes[..], &[2]].concat(), Vec::new());
+            let packed = [&[bytes.len() as u8 + 2, 1], &bytes[..], &[2]].concat();
+            let mut values = Vec::new();
             WireReader::new(&packed, "x").read_varints(Kind::Bytes, |one| values.push(one)).unwrap();
             prop_assert_eq!(values, [1, value, 2]);
 

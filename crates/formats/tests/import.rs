@@ -27,7 +27,8 @@ fn full_digest(data: &SeriesData) -> Digest {
 }
 
 fn test_histogram(count: u32, integer: bool) -> Histogram {
-    let (count, positive_spans) = (f64::from(count), vec![Span { offset: -3, length: 1 }]);
+    let count = f64::from(count);
+    let positive_spans = vec![Span { offset: -3, length: 1 }];
     Histogram { integer, count, positive_spans, positive_buckets: vec![count], ..Histogram::default() }
 }
 

@@ -129,7 +129,8 @@ impl Time {
     /// Formats the time like Go's `Time.GoString`.
     pub(crate) fn to_go_syntax(&self) -> String {
         let CivilTime { year, month, day, hour, minute, second, .. } = self.to_civil();
-        let (month, location) = (MONTHS[usize::from(month) - 1], self.location.to_go_syntax());
+        let month = MONTHS[usize::from(month) - 1];
+        let location = self.location.to_go_syntax();
         format!(
             "time.Date({year}, time.{month}, {day}, {hour}, {minute}, {second}, {}, {location})",
             self.nanos
@@ -158,7 +159,8 @@ impl Time {
 fn days_since_epoch(year: i128, month: i128, day: i128) -> i128 {
     // In a year that starts in March, the leap day comes last.
     let months = year * 12 + month - 3;
-    let (year, month) = (months.div_euclid(12), months.rem_euclid(12));
+    let year = months.div_euclid(12);
+    let month = months.rem_euclid(12);
     let leap_days = year.div_euclid(4) - year.div_euclid(100) + year.div_euclid(400);
     year * 365 + leap_days + (153 * month + 2) / 5 + day - 719_469
 }

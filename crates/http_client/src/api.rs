@@ -218,7 +218,8 @@ impl Api {
         if response.status().is_success() {
             return Ok(response);
         }
-        let (status, retry_after) = (response.status(), parse_retry_after(response.headers()));
+        let status = response.status();
+        let retry_after = parse_retry_after(response.headers());
         // If the body of an error response cannot be read, it is just omitted from the message.
         let text =
             self.read_body(response, &url).await.map(|page| error_excerpt(&page.body)).unwrap_or_default();
@@ -372,8 +373,8 @@ mod tests {
         assert!(matches!(error, ApiError::Status { retry_after: Some(wait), .. } if wait.as_secs() == 7));
 
         let error = |path: &'static str, timeout| {
-            let (api, url) =
-                (Api::new(&HttpConfig::default(), &test_connection_context(), timeout), server.url(path));
+            let api = Api::new(&HttpConfig::default(), &test_connection_context(), timeout);
+            let url = server.url(path);
             async move { api.get::<Vec<u8>>(&url).await.unwrap_err().to_string() }
         };
         let long = Duration::from_secs(60);

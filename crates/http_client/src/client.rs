@@ -160,7 +160,8 @@ impl HttpClient {
         let text = |name: HeaderName| -> String {
             response.headers().get(name).and_then(|v| v.to_str().ok()).unwrap_or("").to_owned()
         };
-        let (content_type, gzip) = (text(CONTENT_TYPE), text(CONTENT_ENCODING) == "gzip");
+        let content_type = text(CONTENT_TYPE);
+        let gzip = text(CONTENT_ENCODING) == "gzip";
 
         let url = || fetch.url.redacted();
         let (body, shares) = body::read_limited(

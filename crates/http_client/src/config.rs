@@ -147,8 +147,8 @@ impl ProxyConfig {
     pub fn from_environment(look_up: &dyn Fn(&str) -> Option<String>) -> Option<Self> {
         let non_empty = |name: &str| look_up(name).filter(|value| !value.is_empty());
         let variable = |name: &str| non_empty(name).or_else(|| non_empty(&name.to_ascii_lowercase()));
-        let (http, https) =
-            (variable("HTTP_PROXY").map(Secret::new), variable("HTTPS_PROXY").map(Secret::new));
+        let http = variable("HTTP_PROXY").map(Secret::new);
+        let https = variable("HTTPS_PROXY").map(Secret::new);
         let no_proxy = variable("NO_PROXY").unwrap_or_default();
         let has_proxy = http.is_some() || https.is_some();
         has_proxy.then_some(Self {

@@ -82,7 +82,8 @@ impl NoProxyList {
 /// prefix length is invalid.
 pub fn parse_network(text: &str) -> Option<(IpAddr, u8)> {
     let (ip, bits) = text.split_once('/')?;
-    let (ip, bits) = (ip.parse::<IpAddr>().ok()?, bits.parse::<u8>().ok()?);
+    let ip = ip.parse::<IpAddr>().ok()?;
+    let bits = bits.parse::<u8>().ok()?;
     (bits <= if ip.is_ipv4() { 32 } else { 128 }).then_some((ip, bits))
 }
 
@@ -99,7 +100,8 @@ pub(crate) fn same_network(a: IpAddr, b: IpAddr, bits: u8) -> bool {
         IpAddr::V4(ip) => (u128::from(u32::from(ip)) << 96, 32),
         IpAddr::V6(ip) => (u128::from(ip), 128),
     };
-    let ((a, width), (b, other_width)) = (number(a), number(b));
+    let (a, width) = number(a);
+    let (b, other_width) = number(b);
     let bits = u32::from(bits).min(width);
     width == other_width && (bits == 0 || (a ^ b) >> (128 - bits) == 0)
 }

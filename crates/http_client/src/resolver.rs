@@ -38,8 +38,9 @@ impl Service<Name> for Resolver {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
-        let (lookup, pick_random, firewall) =
-            (self.system.call(name), self.pick_random, self.firewall.clone());
+        let lookup = self.system.call(name);
+        let pick_random = self.pick_random;
+        let firewall = self.firewall.clone();
         Box::pin(async move {
             let mut addresses = firewall.filter_allowed(lookup.await?)?;
             if pick_random && !addresses.is_empty() {

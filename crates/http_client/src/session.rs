@@ -99,7 +99,8 @@ impl Session {
         if let Some(state) = self.state.lock().clone() {
             return Ok(state);
         }
-        let (config, context) = (self.config.clone(), self.context.clone());
+        let config = self.config.clone();
+        let context = self.context.clone();
         // Reading files blocks, so do it on the blocking pool.
         let built = tokio::task::spawn_blocking(move || SessionState::new(&config, &context)).await;
         let built = built.map_err(|e| ClientError::Tls(e.to_string()))??;

@@ -86,7 +86,9 @@ impl Server {
 
         let task = tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (log, handler, acceptor) = (Arc::clone(&log), Arc::clone(&handler), acceptor.clone());
+                let log = Arc::clone(&log);
+                let handler = Arc::clone(&handler);
+                let acceptor = acceptor.clone();
                 tokio::spawn(async move {
                     match acceptor {
                         None => serve_connection(Box::new(stream), log, handler).await,
@@ -133,7 +135,8 @@ pub async fn listen<F: Future<Output = ()> + Send + 'static>(
 
 async fn serve_connection(io: Box<dyn Io>, log: Arc<Mutex<Vec<RecordedRequest>>>, handler: Handler) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let (log, handler) = (Arc::clone(&log), Arc::clone(&handler));
+        let log = Arc::clone(&log);
+        let handler = Arc::clone(&handler);
         async move {
             let (parts, body) = request.into_parts();
             let body = body.collect().await.map(|body| body.to_bytes().to_vec()).unwrap_or_default();

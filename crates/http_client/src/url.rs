@@ -123,7 +123,8 @@ impl Url {
     /// Returns whether credentials meant for `origin` may be sent to this URL: it must have the
     /// same host or a subdomain of it, and must not downgrade from TLS to plain text.
     pub fn may_share_credentials_of(&self, origin: &Self) -> bool {
-        let (host, parent) = (self.host(), origin.host());
+        let host = self.host();
+        let parent = origin.host();
         let is_subdomain = || {
             parent.parse::<IpAddr>().is_err()
                 && host.strip_suffix(&parent).is_some_and(|front| front.ends_with('.'))

@@ -52,7 +52,8 @@ fn parse_element(reader: &mut Reader<&[u8]>, tag: &BytesStart<'_>, depth: usize)
         return Err(invalid_xml("elements are nested too deeply"));
     }
 
-    let (mut text, mut children) = (String::new(), Map::new());
+    let mut text = String::new();
+    let mut children = Map::new();
     for attribute in tag.attributes().with_checks(false) {
         let attribute = attribute.map_err(invalid_xml)?;
         if attribute.key.as_namespace_binding().is_none() {

@@ -30,7 +30,8 @@ pub(crate) fn reduce_resolution(histogram: &Histogram) -> Histogram {
 fn merge_buckets(spans: &[Span], buckets: &[f64], schema_delta: i8) -> (Vec<Span>, Vec<f64>) {
     let mut out: (Vec<Span>, Vec<f64>) = (Vec::new(), Vec::new());
     let mut counts = buckets.iter();
-    let (mut index, mut last) = (0i64, None);
+    let mut index = 0i64;
+    let mut last = None;
 
     for span in spans {
         index += i64::from(span.offset);

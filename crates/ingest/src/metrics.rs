@@ -92,7 +92,8 @@ impl Metrics {
         let writes = Family::<ResultLabels, Counter>::default();
         let lookups = Family::<ResultLabels, Counter>::default();
         let retries = Family::<CauseLabels, Counter>::default();
-        let (entries, evictions) = (Gauge::default(), Gauge::default());
+        let entries = Gauge::default();
+        let evictions = Gauge::default();
 
         registry.register("isobar_ingest_samples", "Samples stored", samples.clone());
         registry.register("isobar_ingest_rejected", "Samples rejected", rejected.clone());

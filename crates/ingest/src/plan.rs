@@ -576,7 +576,8 @@ impl<'a> Planner<'a> {
             if builder.batch.series.iter().any(|series| matches!(series, ShardSeries::Known(_))) {
                 builder.batch.incarnation = incarnations.get(&builder.shard).copied().unwrap_or(0);
             }
-            let (shard, origins) = (builder.shard, builder.origins.into());
+            let shard = builder.shard;
+            let origins = builder.origins.into();
             Part { shard, batch: Arc::new(builder.batch), origins }
         };
         Ok(self.parts.into_iter().map(into_part).collect())

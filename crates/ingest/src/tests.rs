@@ -595,7 +595,8 @@ async fn marks_go_to_every_shard_that_a_target_touched() {
         let mut hosts = (0..).map(|at| format!("h{at}"));
         hosts.find(|host| shard_of(&map, &series_labels("up", host), NOW) == wanted).unwrap()
     };
-    let (two, three) = (on_shard(2), on_shard(3));
+    let two = on_shard(2);
+    let three = on_shard(3);
 
     fixture.write(scrape(&[&two], NOW)).await.unwrap();
     assert_eq!(marked(&fixture), [1, 2, 3, 4], "the target is not tracked yet");

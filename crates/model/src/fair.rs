@@ -131,7 +131,8 @@ mod tests {
     #[test]
     fn a_second_tenant_starts_at_once_and_gets_half_of_the_permits() {
         let semaphore = FairSemaphore::new(4);
-        let (mut busy, other) = (request_permits(&semaphore, "a", 100), request_permits(&semaphore, "b", 2));
+        let mut busy = request_permits(&semaphore, "a", 100);
+        let other = request_permits(&semaphore, "b", 2);
         assert_eq!(
             (count_granted(&busy), count_granted(&other), other[1].queue_lengths()),
             (4, 1, Some((1, 97)))

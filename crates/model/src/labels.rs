@@ -79,7 +79,8 @@ impl Labels {
             Vec::with_capacity(sorted.iter().map(|(n, v)| n.as_ref().len() + v.as_ref().len() + 4).sum());
         let mut previous: Option<&str> = None;
         for (name, value) in &sorted {
-            let (name, value) = (name.as_ref(), value.as_ref());
+            let name = name.as_ref();
+            let value = value.as_ref();
             if name.is_empty() {
                 return Err(LabelError::EmptyName);
             }
@@ -179,7 +180,8 @@ impl Labels {
         let canonical = self.as_bytes();
         let mut bytes = Vec::new();
         // The offsets of the kept pairs that are not copied yet, and of the next pair.
-        let (mut uncopied_start, mut pair_start) = (0, 0);
+        let mut uncopied_start = 0;
+        let mut pair_start = 0;
         let mut pairs = self.iter();
         while let Some((name, _)) = pairs.next() {
             if !keep(name) {
@@ -203,7 +205,9 @@ impl Labels {
     /// removes the label.
     pub fn with_label(&self, name: &str, value: &str) -> Self {
         let canonical = self.as_bytes();
-        let (mut prefix_end, mut suffix_start, mut rest) = (0, 0, canonical);
+        let mut prefix_end = 0;
+        let mut suffix_start = 0;
+        let mut rest = canonical;
         while let (Some(label_name), Some(_)) = (take_bytes(&mut rest), take_bytes(&mut rest))
             && label_name <= name.as_bytes()
         {
@@ -238,7 +242,8 @@ impl Default for Labels {
 impl Ord for Labels {
     fn cmp(&self, other: &Self) -> Ordering {
         // Bytes compare in the same order as strings, and were validated when the sets were built.
-        let (mut a, mut b) = (self.as_bytes(), other.as_bytes());
+        let mut a = self.as_bytes();
+        let mut b = other.as_bytes();
         // Compared sets usually share a prefix; strings within that prefix need not be compared.
         let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
         let len_after_prefix = a.len() - 8 * words.take_while(|(a, b)| a == b).count();
@@ -388,7 +393,8 @@ pub fn push_pair(bytes: &mut Vec<u8>, name: &str, value: &str) {
 /// Consumes the next name or value of a validated set. Returns `None` at the end.
 #[inline]
 fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let (mut length, mut shift) = (0, 0);
+    let mut length = 0;
+    let mut shift = 0;
     loop {
         let (byte, rest) = bytes.split_first()?;
         *bytes = rest;

@@ -283,7 +283,9 @@ fn parse_hex_or_separated_float(text: &str) -> Result<f64, NumberError> {
 /// Whether every `_` is between digits, as Go requires. A base prefix counts as a digit.
 fn has_valid_separators(unsigned: &str) -> bool {
     let bytes = unsigned.as_bytes();
-    let (mut at, mut hex, mut last) = (0, false, b'^');
+    let mut at = 0;
+    let mut hex = false;
+    let mut last = b'^';
     if let [b'0', letter @ (b'b' | b'B' | b'o' | b'O' | b'x' | b'X'), ..] = bytes {
         (at, last, hex) = (2, b'0', letter.eq_ignore_ascii_case(&b'x'));
     }
@@ -306,7 +308,9 @@ fn parse_hex_float(text: &str) -> Result<f64, NumberError> {
     let (mantissa_text, exponent_text) = text.split_once(['p', 'P']).ok_or(NumberError::Syntax)?;
     let mut mantissa: u64 = 0;
     let mut exponent: i64 = 0;
-    let (mut seen_digit, mut seen_point, mut is_truncated) = (false, false, false);
+    let mut seen_digit = false;
+    let mut seen_point = false;
+    let mut is_truncated = false;
 
     for byte in mantissa_text.bytes() {
         if byte == b'.' {
@@ -500,7 +504,8 @@ mod tests {
         #[test]
         fn hex_floats_are_exact(bits in 1u64..(0x7ff << 52)) {
             let value = f64::from_bits(bits);
-            let (fraction, field) = (bits & ((1 << 52) - 1), (bits >> 52) as i64);
+            let fraction = bits & ((1 << 52) - 1);
+            let field = (bits >> 52) as i64;
             let (mantissa, exponent) = if field == 0 { (fraction, -1074) } else { (fraction | 1 << 52, field - 1075) };
             prop_assert_eq!(parse_float(&format!("0x{mantissa:x}p{exponent}")), Ok(value));
         }

@@ -140,7 +140,8 @@ pub fn widen_hash(hash: u32) -> u64 {
 
 impl<S: AsRef<str>> Extend<S> for StringSet {
     fn extend<I: IntoIterator<Item = S>>(&mut self, added: I) {
-        let (Self { texts, table, hasher }, added) = (self, added.into_iter());
+        let Self { texts, table, hasher } = self;
+        let added = added.into_iter();
         // Reserve generously: more shards will follow, and growing moves all existing entries.
         let incoming = added.size_hint().1.unwrap_or(0);
         if table.capacity() - table.len() < incoming {
@@ -175,7 +176,8 @@ mod tests {
     proptest! {
         #[test]
         fn string_set_behaves_like_a_btree_set(texts in prop::collection::vec("(aaaaaaa|aaaaaaaaaaaaaaa)?[abé\\x00]{0,3}", 0..60), limit in 0..20usize) {
-            let (mut set, mut model) = (StringSet::default(), BTreeSet::new());
+            let mut set = StringSet::default();
+            let mut model = BTreeSet::new();
             for text in &texts {
                 prop_assert_eq!(set.contains(text), !model.insert(text.clone()));
                 set.extend([text]);

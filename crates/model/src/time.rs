@@ -286,8 +286,12 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
         return None;
     }
 
-    let (year, month, day) = (number(0, 4)?, number(5, 7)?, number(8, 10)?);
-    let (hour, minute, second) = (number(11, 13)?, number(14, 16)?, number(17, 19)?);
+    let year = number(0, 4)?;
+    let month = number(5, 7)?;
+    let day = number(8, 10)?;
+    let hour = number(11, 13)?;
+    let minute = number(14, 16)?;
+    let second = number(17, 19)?;
     let month = u8::try_from(month).ok().filter(|m| (1..=12).contains(m))?;
     let day = u8::try_from(day).ok().filter(|d| (1..=days_in_month(year, month)).contains(d))?;
     if hour > 23 || minute > 59 || second > 59 {
@@ -310,7 +314,8 @@ pub fn parse_rfc3339(text: &str) -> Option<i64> {
     let offset_minutes = match bytes.get(at..)? {
         [b'Z'] => 0,
         [sign @ (b'+' | b'-'), _, _, b':', _, _] => {
-            let (hours, minutes) = (number(at + 1, at + 3)?, number(at + 4, at + 6)?);
+            let hours = number(at + 1, at + 3)?;
+            let minutes = number(at + 4, at + 6)?;
             if hours > 24 || minutes > 60 {
                 return None;
             }

@@ -115,7 +115,8 @@ impl Converter<'_> {
         }
 
         let text = |key: &str| reference.get(key).and_then(Value::as_str).unwrap_or_default();
-        let (name, key) = (text("name"), text("key"));
+        let name = text("name");
+        let key = text("key");
         if name.is_empty() {
             return Ok(Some(Value::Null));
         }

@@ -141,7 +141,8 @@ pub(crate) fn convert_pod_monitor(object: &Object, converter: &Converter<'_>) ->
 
 /// Returns the job of a `Probe`, which scrapes the prober once for each target.
 pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Result<Value, String> {
-    let (spec, prober) = (&object.spec, &object.spec["prober"]);
+    let spec = &object.spec;
+    let prober = &object.spec["prober"];
     let url = non_empty_text(&prober["url"])
         .ok_or("prober.url is missing: the address of the prober, without a scheme")?;
 
@@ -173,7 +174,8 @@ pub(crate) fn convert_probe(object: &Object, converter: &Converter<'_>) -> Resul
         rules.push(set_label("job", &name));
     }
 
-    let (static_config, ingress) = (&spec["targets"]["staticConfig"], &spec["targets"]["ingress"]);
+    let static_config = &spec["targets"]["staticConfig"];
+    let ingress = &spec["targets"]["ingress"];
     if static_config.is_object() {
         let mut labels = static_config["labels"].as_object().cloned().unwrap_or_default();
         labels.entry("namespace").or_insert_with(|| object.namespace.clone().into());

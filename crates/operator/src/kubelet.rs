@@ -17,7 +17,8 @@ const SERVICE_LABELS: [(&str, &str); 3] = [
 
 /// Returns whether the ServiceMonitor `object` would select the kubelet Service in `namespace`.
 fn selects_kubelet_service(object: &Object, namespace: &str) -> bool {
-    let (namespaces, selector) = (&object.spec["namespaceSelector"], &object.spec["selector"]);
+    let namespaces = &object.spec["namespaceSelector"];
+    let selector = &object.spec["selector"];
     let names = namespaces["matchNames"].as_array().filter(|names| !names.is_empty());
     let label = |key: &str| SERVICE_LABELS.iter().find(|(name, _)| *name == key).map(|(_, value)| *value);
     let matches_expression = |expression: &Value| {

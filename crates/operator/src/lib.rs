@@ -96,7 +96,8 @@ impl Kind {
     /// Returns the API group with its version, and the plural resource name that is used in API
     /// paths.
     pub fn api_resource(self) -> (&'static str, &'static str) {
-        let (stable, alpha) = ("monitoring.coreos.com/v1", "monitoring.coreos.com/v1alpha1");
+        let stable = "monitoring.coreos.com/v1";
+        let alpha = "monitoring.coreos.com/v1alpha1";
         match self {
             Self::ServiceMonitor => (stable, "servicemonitors"),
             Self::PodMonitor => (stable, "podmonitors"),

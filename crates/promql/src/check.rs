@@ -102,7 +102,8 @@ impl Checker<'_> {
         if !selector.name.is_empty() {
             let explicit_matchers = selector.matchers.len().saturating_sub(1);
             for matcher in selector.matchers[..explicit_matchers].iter().filter(|m| m.name() == METRIC_NAME) {
-                let (first, second) = (quote(&selector.name), quote(matcher.value()));
+                let first = quote(&selector.name);
+                let second = quote(matcher.value());
                 self.diagnostics
                     .push(span, format!("metric name must not be set twice: {first} or {second}"));
             }
@@ -214,7 +215,9 @@ impl Checker<'_> {
 
     fn check_call(&mut self, call: &mut Call, span: Span) {
         let function = call.function;
-        let (name, declared, count) = (quote(function.name), function.args.len(), call.args.len());
+        let name = quote(function.name);
+        let declared = function.args.len();
+        let count = call.args.len();
         if function.variadic == 0 {
             if declared != count {
                 self.diagnostics

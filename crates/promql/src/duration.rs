@@ -42,7 +42,8 @@ impl DurationExpr {
             }
             DurationKind::Paren(x) => x.evaluate_seconds(times)?,
             DurationKind::Binary(op, x, y) => {
-                let (x, y) = (x.evaluate_seconds(times)?, y.evaluate_seconds(times)?);
+                let x = x.evaluate_seconds(times)?;
+                let y = y.evaluate_seconds(times)?;
                 match op {
                     DurationOp::Add => x + y,
                     DurationOp::Sub => x - y,

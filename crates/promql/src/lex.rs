@@ -421,7 +421,8 @@ impl<'a> Lexer<'a> {
             self.pos += 1;
         }
 
-        let (mut got_dot, mut got_exponent) = (false, false);
+        let mut got_dot = false;
+        let mut got_exponent = false;
         while let Some(byte) = self.peek_byte() {
             match byte {
                 b'.' => {

@@ -171,7 +171,8 @@ impl<'a> Parser<'a> {
 
     /// Checks the length and reads the first token.
     pub(crate) fn read_first_token(&mut self) -> ParseResult<()> {
-        let (length, limit) = (self.text.len(), self.options.limits.max_length.min(u32::MAX as usize));
+        let length = self.text.len();
+        let limit = self.options.limits.max_length.min(u32::MAX as usize);
         if length > limit {
             return self.abort(
                 Span::default(),

@@ -107,7 +107,8 @@ impl SeriesDescription {
                             SeriesValue::Histogram { histogram, .. },
                         ) => {
                             if histogram.schema > by.schema {
-                                let (from, to) = (by.schema, histogram.schema);
+                                let from = by.schema;
+                                let to = histogram.schema;
                                 return Err(format!(
                                     "error combining histograms: cannot merge from schema {from} to {to}"
                                 ));

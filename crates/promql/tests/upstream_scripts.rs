@@ -61,7 +61,9 @@ fn every_script_parses() {
     scripts.sort();
     assert!(!scripts.is_empty(), "no scripts in {}", dir.display());
 
-    let (mut queries, mut series, mut failures) = (0, 0, Vec::new());
+    let mut queries = 0;
+    let mut series = 0;
+    let mut failures = Vec::new();
     for path in scripts {
         let text = std::fs::read_to_string(&path).unwrap();
         let options = ParseOptions {

@@ -729,8 +729,8 @@ mod tests {
         let config = Config { max_concurrency: 1, max_queued: 0, ..Config::default() };
         let queries =
             Frontend::new(Arc::new(Empty), config, Arc::new(SystemClock::new()), &mut Registry::default());
-        let (rules, options) =
-            (queries.clone().with_rule_priority(), Options::for_tenant(TenantId::anonymous()));
+        let rules = queries.clone().with_rule_priority();
+        let options = Options::for_tenant(TenantId::anonymous());
         let deadline = Instant::now() + Duration::from_secs(60);
 
         let held = queries.evaluation_pool().acquire(&TenantId::anonymous(), deadline).await.unwrap();
@@ -750,7 +750,8 @@ mod tests {
 
         let base_niceness = rustix::process::nice(0).unwrap();
         for (frontend, expected) in [(rules, base_niceness), (queries, (base_niceness + 10).min(19))] {
-            let (pool, budget) = (frontend.evaluation_pool(), QueryBudget::unlimited());
+            let pool = frontend.evaluation_pool();
+            let budget = QueryBudget::unlimited();
             let permit = pool.acquire(&TenantId::anonymous(), deadline).await.unwrap();
             let niceness =
                 pool.run(permit, deadline, &budget, || Ok(rustix::process::nice(0).unwrap())).await;

@@ -158,7 +158,8 @@ impl Shared {
     /// Locks the state, first updating the capacity from the process's memory if the last
     /// measurement is too old.
     fn lock_and_update_capacity(&self) -> MutexGuard<'_, State> {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         if state.measured_at.is_none_or(|measured_at| now - measured_at >= MEASUREMENT_MAX_AGE) {
             state.measured_at = Some(now);
             let non_query_bytes =
@@ -182,7 +183,8 @@ impl Shared {
     /// Updates the gauge, the peaks and the turnover. Must be called after each change to the held
     /// memory.
     fn record_total(&self, state: &mut State) {
-        let (total, now) = (state.ledger.held_bytes(), Instant::now());
+        let total = state.ledger.held_bytes();
+        let now = Instant::now();
         if now - state.window_start >= PEAK_WINDOW {
             (state.peaks, state.window_start) = ([0, state.peaks[0]], now);
         }
@@ -212,7 +214,8 @@ impl Shared {
         holder.signal.raise(holder.bytes);
         self.changed.notify_all();
 
-        let (tenant, bytes) = (holder.tenant.as_str(), holder.bytes);
+        let tenant = holder.tenant.as_str();
+        let bytes = holder.bytes;
         self.yields.get_or_create(&[("tenant", tenant.to_owned()), ("stage", stage.to_owned())]).inc();
         if let Some(count) = self.log.record_and_take_if_due(1, now.into_std()) {
             tracing::warn!(

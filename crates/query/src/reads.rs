@@ -119,7 +119,8 @@ impl Frontend {
     }
 
     pub(crate) fn count_reads<'m>(&self, tenant: &TenantId, selectors: impl Iterator<Item = &'m [Matcher]>) {
-        let (now, mut reads) = (self.inner().clock.now_ms(), self.inner().reads.lock());
+        let now = self.inner().clock.now_ms();
+        let mut reads = self.inner().reads.lock();
         for matchers in selectors.filter(|matchers| !matchers.is_empty()) {
             reads.entry(tenant.clone()).or_insert_with(|| MetricReads::new(now)).record_read(matchers, now);
         }
@@ -148,7 +149,8 @@ mod tests {
             ("max_over_time(info(a, {__name__='build_info'})[5m:])", "a build_info"),
             ("info(a, {__name__!='target_info', version='1'})", "a .+_info"),
         ] {
-            let (expr, mut found) = (promql::parse(text, &promql::ParseOptions::ALL).unwrap(), Vec::new());
+            let expr = promql::parse(text, &promql::ParseOptions::ALL).unwrap();
+            let mut found = Vec::new();
             collect_selectors(&expr, &mut found);
             assert_eq!(
                 found.iter().map(|matchers| matchers[0].value()).collect::<Vec<_>>().join(" "),

@@ -30,7 +30,8 @@ pub(crate) struct SelectCache {
 impl SelectCache {
     /// Creates a cache for the selectors that occur more than once in `scopes`.
     pub(crate) fn for_selectors<'n>(scopes: impl Iterator<Item = &'n SelectorScope<'n>>) -> Self {
-        let (mut seen, mut repeated) = (HashSet::new(), HashSet::new());
+        let mut seen = HashSet::new();
+        let mut repeated = HashSet::new();
         for scope in scopes {
             let key = (matchers_key(scope.matchers), scope.range);
             if seen.contains(&key) {
@@ -253,7 +254,8 @@ mod tests {
     #[test]
     fn only_repeated_selections_are_cached() {
         let counting = counting_source(3);
-        let (a, b) = ([Matcher::equal("__name__", "a")], [Matcher::equal("__name__", "b")]);
+        let a = [Matcher::equal("__name__", "a")];
+        let b = [Matcher::equal("__name__", "b")];
         let range = TimeRange { after: 0, until: 2 };
         let scopes = [&a, &b, &a].map(|matchers| SelectorScope { matchers, range });
         let cache = Arc::new(SelectCache::for_selectors(scopes.iter()));

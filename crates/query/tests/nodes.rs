@@ -197,8 +197,8 @@ async fn three_nodes_match_a_single_node_and_report_network_stats() {
 
 #[tokio::test]
 async fn evaluation_errors_match_a_single_node() {
-    let (one, three) =
-        (build_cluster(0, false, &Config::default()), build_cluster(3, false, &Config::default()));
+    let one = build_cluster(0, false, &Config::default());
+    let three = build_cluster(3, false, &Config::default());
     for text in ["c_total * on (job) d_total", "c_total * ignoring (le) {__name__=~\"c_total|d_total\"}"] {
         let expected = run_range_query(&one.frontends[0], text).await.unwrap_err();
         let error = run_range_query(&three.frontends[1], text).await.unwrap_err();
@@ -209,10 +209,11 @@ async fn evaluation_errors_match_a_single_node() {
 
 #[tokio::test]
 async fn labels_and_metadata_are_joined_over_the_nodes() {
-    let (one, three) =
-        (build_cluster(0, false, &Config::default()), build_cluster(3, false, &Config::default()));
+    let one = build_cluster(0, false, &Config::default());
+    let three = build_cluster(3, false, &Config::default());
     let selector = || vec![vec![Matcher::new("__name__", MatchOp::Regex, "c.*").unwrap()]];
-    let (one, three) = (&one.frontends[0], &three.frontends[2]);
+    let one = &one.frontends[0];
+    let three = &three.frontends[2];
     let names = |f: &Frontend| {
         let f = f.clone();
         async move { f.label_names(Vec::new(), TimeRange::ALL, 0, &options()).await.unwrap() }
@@ -359,8 +360,8 @@ impl ShardReader for MovingShardsReader {
 
 #[tokio::test]
 async fn shards_that_move_during_a_read_are_read_from_their_new_node() {
-    let (nodes, options) =
-        (build_cluster(1, false, &Config::default()), Options::for_tenant(TenantId::anonymous()));
+    let nodes = build_cluster(1, false, &Config::default());
+    let options = Options::for_tenant(TenantId::anonymous());
     for local_shards in [3, SHARDS] {
         let others = || Arc::clone(&nodes.readers[0]);
         let leaving = || {
@@ -422,7 +423,8 @@ async fn a_rule_takes_the_memory_of_ad_hoc_queries_on_other_nodes() {
         false,
         &Config { memory: query::QueryMemory::new(BUDGET, u64::MAX, || ()), ..Config::default() },
     );
-    let (text, grid) = ("sum(sort(c_total))", (0, 1_000_000, 100));
+    let text = "sum(sort(c_total))";
+    let grid = (0, 1_000_000, 100);
     // A response of the same tenant fills the budget, which these nodes share.
     let slow_client = options();
     three.frontends[0].instant_query("vector(1)", 0, &slow_client).await.unwrap();

@@ -44,7 +44,8 @@ pub(crate) fn encode_batch(
     let cached_numbers = batch.scrape.map_or(Vec::new(), |mark| table.cached_numbers(mark.target, batch));
     for (index, batch_series) in batch.series.iter().enumerate() {
         let range = |range: &std::ops::Range<u32>| range.start as usize..range.end as usize;
-        let (samples, histograms) = (range(&batch_series.samples), range(&batch_series.histograms));
+        let samples = range(&batch_series.samples);
+        let histograms = range(&batch_series.histograms);
         let exemplars = &batch.exemplars[range(&batch_series.exemplars)];
         let count = (samples.len() + histograms.len()) as u32;
         if count == 0 && exemplars.is_empty() {
@@ -68,7 +69,8 @@ pub(crate) fn encode_batch(
 
         write_series_definition(series, table, segment, writer, &mut outcome);
         for index in samples {
-            let (sample, start) = (batch.samples[index], batch.starts.get(index).copied().unwrap_or(0));
+            let sample = batch.samples[index];
+            let start = batch.starts.get(index).copied().unwrap_or(0);
             outcome.max_timestamp = outcome.max_timestamp.max(sample.timestamp);
             writer.write_item(&Item::Float { series, sample, start });
             outcome.report.written.samples += 1;
@@ -150,7 +152,8 @@ mod tests {
         };
 
         let mut tables = [SeriesTable::new(HashMap::new()), SeriesTable::new(HashMap::new())];
-        let (mut segment, mut cache_hits) = (1, 0);
+        let mut segment = 1;
+        let mut cache_hits = 0;
         for timestamp in 1..2_000 {
             if random_below(8) == 0 {
                 segment += 1;

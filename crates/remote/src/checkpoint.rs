@@ -25,7 +25,8 @@ pub(crate) async fn run_checkpoint_loop(
     let Sender { outstanding, metrics, destination, .. } = &*sender;
     let mut ticks = tokio::time::interval(CHECKPOINT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut is_last, mut has_failed) = (false, false);
+    let mut is_last = false;
+    let mut has_failed = false;
 
     while !is_last {
         tokio::select! {

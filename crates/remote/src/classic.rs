@@ -82,7 +82,8 @@ fn format_bucket_bound(bound: f64) -> String {
 /// Returns the cumulative observation counts of the first `count` buckets.
 fn cumulative_bucket_counts(histogram: &Histogram, count: usize) -> Vec<f64> {
     let mut buckets = vec![0.0; count];
-    let (mut index, mut values) = (0_i64, histogram.positive_buckets.iter());
+    let mut index = 0_i64;
+    let mut values = histogram.positive_buckets.iter();
     for span in &histogram.positive_spans {
         index += i64::from(span.offset);
         for value in values.by_ref().take(span.length as usize) {
@@ -123,7 +124,8 @@ mod tests {
         let part = |(series, sample): &Part| {
             let labels = series.labels();
             let value = if model::is_stale(sample.value) { "end".into() } else { sample.value.to_string() };
-            let (name, le) = (labels.get(METRIC_NAME).unwrap(), labels.get("le").unwrap_or("-"));
+            let name = labels.get(METRIC_NAME).unwrap();
+            let le = labels.get("le").unwrap_or("-");
             format!("{name} {le} {value}")
         };
         parts.iter().map(part).collect::<Vec<_>>().join(", ")

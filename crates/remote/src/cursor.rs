@@ -124,7 +124,8 @@ mod tests {
     #[test]
     fn the_cursor_waits_for_the_oldest_request() {
         let progress = Progress::default();
-        let (first, second) = (progress.begin_request(mark(1)), progress.begin_request(mark(1)));
+        let first = progress.begin_request(mark(1));
+        let second = progress.begin_request(mark(1));
         progress.set_read_mark(mark(5));
         let third = progress.begin_request(mark(5));
         progress.finish_request(second);

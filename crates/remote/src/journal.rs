@@ -115,7 +115,8 @@ impl Journal {
 
         let last =
             cursors.iter().map(|cursor| cursor.segment).chain(segments.back().map(|last| last.number)).max();
-        let (number, now) = (last.unwrap_or(0) + 1, clock.now_ms());
+        let number = last.unwrap_or(0) + 1;
+        let now = clock.now_ms();
         let file = segment::create(&limits.dir, number, now)?;
         segments.push_back(SegmentInfo { number, bytes: HEADER_BYTES, created_at: now });
 
@@ -163,7 +164,8 @@ impl Journal {
             self.rotate_segment(now)?;
         }
 
-        let (mut end, mut records) = (self.end, Vec::new());
+        let mut end = self.end;
+        let mut records = Vec::new();
         let mut reports = Vec::with_capacity(batches.len());
         let missing = self.missing_target_batches(now);
         for batch in batches.iter().chain(&missing) {

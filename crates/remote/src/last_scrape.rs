@@ -31,7 +31,8 @@ pub(crate) fn read_from_segments(dir: &Path, segments: &[u64]) -> io::Result<Has
     for number in segments {
         let file = File::open(segment::file_path(dir, *number))?;
         let end = file.metadata()?.len();
-        let (mut offset, mut series) = (HEADER_BYTES, HashMap::new());
+        let mut offset = HEADER_BYTES;
+        let mut series = HashMap::new();
         loop {
             let chunk = segment::read_chunk(&file, *number, offset, end)?;
             if chunk.records.is_empty() {

@@ -215,7 +215,8 @@ impl RemoteWriter {
     /// Returns each endpoint that has not confirmed all of them by then, with its number of
     /// unconfirmed samples.
     pub async fn flush(&self, timeout: Duration) -> Result<Vec<(String, u64)>, Failure> {
-        let (queues, deadline) = (self.load_outstanding()?, tokio::time::Instant::now() + timeout);
+        let queues = self.load_outstanding()?;
+        let deadline = tokio::time::Instant::now() + timeout;
         let accepted = queues.values().next().map_or(0, |queue| queue.end.borrow().samples);
         loop {
             queues.values().for_each(|queue| queue.mark_urgent());
@@ -274,7 +275,8 @@ impl RemoteWriter {
         queues.values().for_each(|active| active.stop.cancel());
 
         for active in queues.into_values() {
-            let (name, queue) = (active.destination.settings.name.clone(), Arc::clone(&active.outstanding));
+            let name = active.destination.settings.name.clone();
+            let queue = Arc::clone(&active.outstanding);
             active.stop_and_wait().await;
             let samples = queue.end.borrow().samples.saturating_sub(queue.progress.cursor().samples);
             if samples > 0 {

@@ -60,7 +60,9 @@ fn summarise_record(
     key_by_number: &mut Vec<u64>,
     with_keys: bool,
 ) -> RecordSummary {
-    let (mut keys, mut received, mut max_timestamp) = (Vec::new(), None, i64::MIN);
+    let mut keys = Vec::new();
+    let mut received = None;
+    let mut max_timestamp = i64::MIN;
     // Corruption is reported when the record is sent.
     while let Ok(Some(item)) = items.next_item() {
         let (series, timestamp) = match item {

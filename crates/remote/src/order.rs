@@ -161,8 +161,9 @@ impl SendOrder {
 
         let local_id = self.peers.local_node_id();
         self.sender.outstanding.with_window(|local_window, has_more| {
-            let (mut to_visit, mut visited, mut is_cycle) =
-                (blockers_of(first, local_id), BTreeSet::new(), false);
+            let mut to_visit = blockers_of(first, local_id);
+            let mut visited = BTreeSet::new();
+            let mut is_cycle = false;
             while let Some(node) = to_visit.pop() {
                 if !visited.insert(node) {
                     continue;

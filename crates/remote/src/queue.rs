@@ -401,7 +401,8 @@ impl Queue {
     /// Adjusts the number of shards to keep up with incoming samples. All in-flight requests finish
     /// first, because otherwise the samples of a series could be reordered.
     async fn reshard(&mut self) -> Result<(), Stopped> {
-        let (end, sent) = (*self.end.borrow(), self.sender.outstanding.progress.cursor());
+        let end = *self.end.borrow();
+        let sent = self.sender.outstanding.progress.cursor();
         let (since, previous_end) = std::mem::replace(&mut self.last_reshard_check, (Instant::now(), end));
         let incoming_rate =
             (end.samples - previous_end.samples) as f64 / since.elapsed().as_secs_f64().max(1.0);

@@ -180,14 +180,17 @@ impl<'a> ItemReader<'a> {
                 let (kind, rest) = self.rest.split_first().ok_or(CorruptRecord)?;
                 self.rest = rest;
                 let kind = MetricKind::from_number(u64::from(*kind));
-                let (family, help, unit) = (self.read_string()?, self.read_string()?, self.read_string()?);
+                let family = self.read_string()?;
+                let help = self.read_string()?;
+                let unit = self.read_string()?;
                 Item::Metadata(MetricMetadata { family, kind, help, unit })
             }
             SCRAPE => {
                 let (target, rest) = self.rest.split_first_chunk().ok_or(CorruptRecord)?;
                 self.rest = rest;
-                let (target, timestamp, count) =
-                    (u64::from_le_bytes(*target), self.read_signed_varint()?, self.read_varint()?);
+                let target = u64::from_le_bytes(*target);
+                let timestamp = self.read_signed_varint()?;
+                let count = self.read_varint()?;
                 if (target, count) == (0, 0) {
                     return Ok(Some(Item::Received(timestamp)));
                 }
@@ -211,7 +214,8 @@ impl<'a> ItemReader<'a> {
     }
 
     fn read_varint(&mut self) -> Result<u64, CorruptRecord> {
-        let (mut value, mut shift) = (0, 0);
+        let mut value = 0;
+        let mut shift = 0;
         loop {
             let (byte, rest) = self.rest.split_first().ok_or(CorruptRecord)?;
             self.rest = rest;

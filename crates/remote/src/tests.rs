@@ -37,7 +37,8 @@ impl Transport for MockEndpoint {
 
         let mut written = [0; 3];
         if status == 204 {
-            let (body, tenant) = (snappy::decompress(&request.body, 0).unwrap(), TenantId::anonymous());
+            let body = snappy::decompress(&request.body, 0).unwrap();
+            let tenant = TenantId::anonymous();
             let batch = match request.version {
                 Version::V1 => decode_v1(body, tenant).unwrap(),
                 Version::V2 => decode_v2(&body, tenant, &RequestLimits::default(), false).unwrap().batch,
@@ -175,7 +176,8 @@ const LARGE_QUEUE_BYTES: u64 = 1 << 30;
 #[tokio::test(start_paused = true)]
 async fn each_endpoint_receives_all_samples_in_order_with_its_own_relabeling() {
     let node = TestNode::new(LARGE_QUEUE_BYTES);
-    let (one, two) = (Arc::new(MockEndpoint::default()), Arc::new(MockEndpoint::default()));
+    let one = Arc::new(MockEndpoint::default());
+    let two = Arc::new(MockEndpoint::default());
     let rule = RelabelConfig {
         source_labels: vec!["__name__".into()],
         regex: "b".into(),

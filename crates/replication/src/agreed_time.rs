@@ -100,7 +100,8 @@ pub(crate) async fn fetch_peer_times(context: &Context, cluster: &Cluster) -> Ve
 
 /// Follows the clocks of the cluster until the node stops.
 pub(crate) fn start(context: &Arc<Context>, time: &Arc<AgreedClock>) {
-    let (context, time) = (Arc::clone(context), Arc::clone(time));
+    let context = Arc::clone(context);
+    let time = Arc::clone(time);
     context.raft.data_runtime.clone().spawn(async move {
         let mut last_poll: Option<Instant> = None;
         let mut was_wrong = false;

@@ -89,7 +89,8 @@ async fn start_three_nodes_with(
     bootstrap_expect: usize,
     configure: impl Fn(ReplicationConfig) -> ReplicationConfig,
 ) -> (Vec<Site>, Vec<String>, Vec<Arc<Replication>>) {
-    let (mut sites, mut listeners) = (Vec::new(), Vec::new());
+    let mut sites = Vec::new();
+    let mut listeners = Vec::new();
     for name in ["a", "b", "c"] {
         let (site, listener) = Site::new(name).await;
         sites.push(site);
@@ -462,7 +463,8 @@ fn diverged_replica_is_never_read_once_detected_and_is_repaired() {
 /// Returns all sample values in a snapshot of a shard.
 fn read_all_values(source: &dyn model::seam::SeriesSource) -> Result<Vec<f64>, model::Failure> {
     let mut iter = source.select(&crate::node_test::select_all_request())?;
-    let (mut data, mut values) = (model::seam::SeriesData::default(), Vec::new());
+    let mut data = model::seam::SeriesData::default();
+    let mut values = Vec::new();
     while iter.next_series(&mut data)? {
         values.extend_from_slice(&data.values);
     }
@@ -485,7 +487,8 @@ fn one_node_grows_to_three_with_its_history() {
         purge_all(&first_node).await;
 
         let join = vec![first.address.clone()];
-        let (mut nodes, mut sites) = (vec![first_node], vec![first]);
+        let mut nodes = vec![first_node];
+        let mut sites = vec![first];
         for name in ["b", "c"] {
             let (site, listener) = Site::new(name).await;
             nodes.push(site.start_with(listener, site.config(&join, 1)).await);
@@ -601,7 +604,9 @@ fn node_with_a_join_list_never_bootstraps_alone() {
 /// Creates three sites, their listeners, and a bootstrap agreement among them with `a` as the
 /// initiator.
 async fn sites_with_agreement() -> (Vec<Site>, Vec<TcpListener>, BootstrapAgreement) {
-    let (mut sites, mut listeners, mut founders) = (Vec::new(), Vec::new(), BTreeMap::new());
+    let mut sites = Vec::new();
+    let mut listeners = Vec::new();
+    let mut founders = BTreeMap::new();
     let mut initiator = NodeId(0);
     for (name, meta_replica) in [("a", 1), ("b", 2), ("c", 3)] {
         let (site, listener) = Site::new(name).await;

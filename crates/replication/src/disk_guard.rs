@@ -111,8 +111,8 @@ impl DiskGuard {
     /// full.
     pub(crate) fn check_space_for(&self, bytes: u64) -> Result<(), Failure> {
         self.check_writable()?;
-        let (free, min) =
-            (self.free_bytes.load(Ordering::Relaxed), self.min_free_bytes.load(Ordering::Relaxed));
+        let free = self.free_bytes.load(Ordering::Relaxed);
+        let min = self.min_free_bytes.load(Ordering::Relaxed);
         if free.saturating_sub(min) >= bytes {
             return Ok(());
         }
@@ -140,7 +140,8 @@ impl DiskGuard {
             }
         };
 
-        let (free, total) = (stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize);
+        let free = stat.f_bavail * stat.f_frsize;
+        let total = stat.f_blocks * stat.f_frsize;
         let min = self.configured_min_free.unwrap_or_else(|| (total / 20).min(5 << 30));
         // Hysteresis: free space fluctuates with flushes, which must not make leaderships flap.
         let threshold = if self.is_full() { min.saturating_add(min / 10) } else { min };

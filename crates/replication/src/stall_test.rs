@@ -43,8 +43,8 @@ async fn start_throttling_proxy(to: SocketAddr, rate: Arc<AtomicU64>) -> String 
             let rate = Arc::clone(&rate);
             tokio::spawn(async move {
                 let Ok(callee) = TcpStream::connect(to).await else { return };
-                let ((mut caller_reader, mut caller_writer), (mut callee_reader, mut callee_writer)) =
-                    (caller.into_split(), callee.into_split());
+                let (mut caller_reader, mut caller_writer) = caller.into_split();
+                let (mut callee_reader, mut callee_writer) = callee.into_split();
 
                 let forward_requests = async {
                     let mut bytes = vec![0; 8 << 10];
@@ -87,7 +87,9 @@ impl ThreeNodeCluster {
         configure: impl Fn(ReplicationConfig) -> ReplicationConfig,
     ) -> Self {
         let rate = Arc::new(AtomicU64::new(0));
-        let (mut listeners, mut dirs, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut listeners = Vec::new();
+        let mut dirs = Vec::new();
+        let mut nodes = Vec::new();
         for index in 0..3 {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
@@ -112,7 +114,8 @@ impl ThreeNodeCluster {
             let secret = PeerSecret::Text(b"a secret of the tests".to_vec());
             let peering =
                 Peering { listener, advertise, secret, tls: None, snapshot_bytes_per_second, replace: false };
-            let (clock, mut registry) = (Arc::new(SystemClock::new()), Registry::default());
+            let clock = Arc::new(SystemClock::new());
+            let mut registry = Registry::default();
             nodes.push(Replication::open(configure(config), peering, clock, &mut registry).await.unwrap());
             dirs.push(dir);
         }

@@ -53,7 +53,8 @@ impl Peer for GrpcHandler {
         request: Request<Streaming<wire::CallFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
         let (sender, responses) = mpsc::channel(1);
-        let (service, peer) = (Arc::clone(&self.service), self.peer.clone());
+        let service = Arc::clone(&self.service);
+        let peer = self.peer.clone();
         tokio::runtime::Handle::current().spawn(serve_call_stream(
             service,
             peer,

@@ -342,7 +342,9 @@ mod tests {
 
     #[tokio::test]
     async fn nodes_of_the_same_cluster_complete_the_handshake() {
-        let (a, b, s) = (identity("eu", 0, 1), identity("eu", 9, 2), secret("a secret of 16+ bytes"));
+        let a = identity("eu", 0, 1);
+        let b = identity("eu", 9, 2);
+        let s = secret("a secret of 16+ bytes");
         let (client_result, server_result) = run_handshake((&a, &s, WIRE_VERSION), (&b, &s)).await;
         assert_eq!(client_result, Ok(b));
         assert_eq!(server_result, Ok((a, Lane::Data)));
@@ -350,7 +352,8 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_client_is_rejected_with_the_reason() {
-        let (eu, s) = (identity("eu", 7, 1), secret("a secret of 16+ bytes"));
+        let eu = identity("eu", 7, 1);
+        let s = secret("a secret of 16+ bytes");
         let wrong = secret("another secret, also long");
         let cases = [
             (identity("us", 0, 2), &s, WIRE_VERSION, "cluster \"us\""),
@@ -370,7 +373,8 @@ mod tests {
 
     #[tokio::test]
     async fn secret_can_be_rotated_node_by_node() {
-        let (a, b) = (identity("eu", 7, 1), identity("eu", 7, 2));
+        let a = identity("eu", 7, 1);
+        let b = identity("eu", 7, 2);
         let [old, new, both, reversed] = [
             "the old secret, 16+ bytes",
             "the new secret, 16+ bytes",
@@ -401,7 +405,8 @@ mod tests {
     #[tokio::test]
     async fn server_without_the_secret_is_rejected() {
         // The rogue server accepts any proof but cannot compute a valid one itself.
-        let (a, b) = (identity("eu", 7, 1), identity("eu", 7, 2));
+        let a = identity("eu", 7, 1);
+        let b = identity("eu", 7, 2);
         let (mut client_stream, mut server_stream) = tokio::io::duplex(4096);
         let rogue = async {
             receive_message(&mut server_stream).await.unwrap();
@@ -423,7 +428,8 @@ mod tests {
 
     #[tokio::test]
     async fn garbage_input_fails_without_panicking() {
-        let (eu, s) = (identity("eu", 7, 1), secret("a secret of 16+ bytes"));
+        let eu = identity("eu", 7, 1);
+        let s = secret("a secret of 16+ bytes");
         let mut valid_hello = Vec::new();
         let hello = build_hello(&eu, Lane::Data, 1).unwrap();
         valid_hello.extend_from_slice(&(hello.len() as u16).to_be_bytes());

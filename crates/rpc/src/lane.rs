@@ -109,7 +109,8 @@ impl LaneHandle {
         budget_bytes: usize,
     ) -> Self {
         let (queue, requests) = mpsc::channel(QUEUE_CAPACITY);
-        let (metrics, names) = (context.metrics.clone(), context.names.clone());
+        let metrics = context.metrics.clone();
+        let names = context.names.clone();
         let connect_failed = Arc::new(AtomicBool::new(false));
 
         let runner = LaneTask {

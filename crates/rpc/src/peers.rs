@@ -105,7 +105,8 @@ impl Peers {
         runtimes: Runtimes,
         metrics: Metrics,
     ) -> Arc<Self> {
-        let (connect_timeout, names) = (config.connect_timeout, NodeNames::default());
+        let connect_timeout = config.connect_timeout;
+        let names = NodeNames::default();
         let context = LaneContext { local_identity, security, connect_timeout, names, metrics };
         Arc::new(Self { context, config, runtimes, peers: RwLock::default() })
     }

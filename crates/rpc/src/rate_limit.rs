@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn sends_are_spaced_according_to_the_rate() {
-        let (limiter, now) = (RateLimiter::new(1000), Instant::now());
+        let limiter = RateLimiter::new(1000);
+        let now = Instant::now();
         let ms = Duration::from_millis;
         assert_eq!(limiter.reserve_send_time(500, now), None, "the first send is not delayed");
         assert_eq!(limiter.reserve_send_time(500, now), Some(now + ms(500)));

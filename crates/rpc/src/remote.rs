@@ -127,7 +127,8 @@ impl RemoteReplica {
         };
 
         let (mut sender, receiver) = oneshot::channel();
-        let (this, task_budget) = (self.clone(), Arc::clone(budget));
+        let this = self.clone();
+        let task_budget = Arc::clone(budget);
         self.peers.data_runtime().spawn(async move {
             let response = tokio::select! {
                 response = this.hedged_request(|node| this.peers.send_lookup(node, request.clone(), this.idle_timeout)) => response.map(|(_, response)| response),
@@ -253,7 +254,8 @@ async fn read_ahead(
     let read = async {
         // For hedging, a replica has responded once it has sent its first part or ended the stream.
         let start_select = |node| {
-            let (peers, call) = (&replica.peers, call.clone());
+            let peers = &replica.peers;
+            let call = call.clone();
             async move {
                 let mut stream = peers.start_select(node, call, replica.idle_timeout).await?;
                 let peer = peers.describe_peer(node);

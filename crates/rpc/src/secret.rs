@@ -216,7 +216,8 @@ mod tests {
         let file = dir.path().join("secret");
         let secret = Secret::load_or_create(file.clone()).unwrap();
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        let (shared, first) = (secret.clone(), secret_ids(&secret)[0]);
+        let shared = secret.clone();
+        let first = secret_ids(&secret)[0];
         assert_eq!(
             secret_ids(&Secret::load_or_create(file.clone()).unwrap()),
             [first],

@@ -142,8 +142,8 @@ async fn a_remote_replica_reads_like_a_local_one() {
 
     let compare = move || {
         let budget = QueryBudget::new(64 << 20);
-        let (remote_series, local_series) =
-            (read_all_series(&remote, &budget), read_all_series(local.as_ref(), &QueryBudget::unlimited()));
+        let remote_series = read_all_series(&remote, &budget);
+        let local_series = read_all_series(local.as_ref(), &QueryBudget::unlimited());
         assert_eq!(remote_series.len(), 3000);
         for (remote_series, local_series) in remote_series.iter().zip(&local_series) {
             assert_eq!(
@@ -321,7 +321,8 @@ async fn timed_control_calls_do_not_wait_behind_a_full_data_lane() {
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let mut senders = Vec::new();
     for group in 0..64 {
-        let (peers, stop) = (Arc::clone(&a.peers), Arc::clone(&stop));
+        let peers = Arc::clone(&a.peers);
+        let stop = Arc::clone(&stop);
         senders.push(tokio::spawn(async move {
             let body = Bytes::from(vec![7; 1 << 20]);
             let mut sent = 0_u64;
@@ -410,7 +411,8 @@ async fn timed_idle_connections_do_not_lock_out_peers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn secret_rotation_keeps_nodes_connected_and_invalidates_the_old_secret() {
-    let (old, new) = ("the old secret, 16+ bytes\n", "the new secret, of 16+ bytes\n");
+    let old = "the old secret, 16+ bytes\n";
+    let new = "the new secret, of 16+ bytes\n";
     let dir = tempfile::tempdir().unwrap();
     let file = |n: u64| dir.path().join(n.to_string());
     let mut nodes = Vec::new();

@@ -76,7 +76,8 @@ async fn call_peer(a: &Node, b: &Node) -> Result<Bytes, PeerError> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_certificates_of_this_cluster_are_accepted() {
-    let (cluster_ca, foreign_ca) = (generate_ca(), generate_ca());
+    let cluster_ca = generate_ca();
+    let foreign_ca = generate_ca();
     let (a, _dir) = start_tls_node(1, &cluster_ca, &cluster_ca, "eu", 4000).await;
     let (b, _dir) = start_tls_node(2, &cluster_ca, &cluster_ca, "eu", 4000).await;
     assert_eq!(call_peer(&a, &b).await.unwrap(), "1 x");
@@ -122,12 +123,14 @@ fn errors_name_the_invalid_tls_file() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn certificates_are_renewed_under_load() {
-    let (old, new) = (generate_ca(), generate_ca());
+    let old = generate_ca();
+    let new = generate_ca();
     let (a, dir_a) = start_tls_node(1, &old, &old, "eu", 4000).await;
     let (b, dir_b) = start_tls_node(2, &old, &old, "eu", 4000).await;
     a.add_peer(&b);
 
-    let (peers, to) = (Arc::clone(&a.peers), b.id());
+    let peers = Arc::clone(&a.peers);
+    let to = b.id();
     let stop = Arc::new(AtomicBool::new(false));
     let load = {
         let stop = Arc::clone(&stop);

@@ -325,7 +325,8 @@ impl Aggregation {
     /// Builds the aggregation's rule group. Its single rule only serves to show the inputs, the
     /// outputs and the health.
     pub fn to_rule_group(&self, default_tenant: &TenantId) -> Result<Group, String> {
-        let (mut rule, mut spec) = (RuleSpec::default(), GroupSpec::default());
+        let mut rule = RuleSpec::default();
+        let mut spec = GroupSpec::default();
         let outputs: Vec<&str> = self.outputs.iter().map(|output| output.name()).collect();
         rule.record = format!("*{}_{}", self.name_suffix(), outputs.join("|"));
         rule.expr = self.selectors.iter().map(|(text, _)| text.as_str()).collect::<Vec<_>>().join("\nor ");

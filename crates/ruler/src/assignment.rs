@@ -58,7 +58,8 @@ impl Progress {
         let mut words = std::str::from_utf8(bytes).ok()?.split(' ');
         let eval_time = words.next()?.parse().ok()?;
         let mut hex = || u64::from_str_radix(words.next()?, 16).ok();
-        let (node, incarnation) = (hex()?, hex()?);
+        let node = hex()?;
+        let incarnation = hex()?;
         Some(Self { eval_time, node, incarnation, is_done: words.next()? == "done" })
     }
 }
@@ -154,7 +155,8 @@ mod tests {
 
     #[test]
     fn groups_are_spread_evenly_and_only_those_of_a_lost_node_move() {
-        let (three, two) = (test_roster(0..3, 3000), test_roster(0..2, 3000));
+        let three = test_roster(0..3, 3000);
+        let two = test_roster(0..2, 3000);
         let mut counts = [0; 3];
         for group in 0..3000 {
             let owner = three.owner(group).unwrap();

@@ -150,7 +150,8 @@ rules:
 
         let reserialized = file.groups[1].to_yaml(2);
         assert_eq!(reserialized, yaml);
-        let (a, b) = (&group.rules[0], &file.groups[1].rules[0]);
+        let a = &group.rules[0];
+        let b = &file.groups[1].rules[0];
         assert_eq!(
             (&a.expr, &a.labels, &a.annotations, a.for_duration),
             (&b.expr, &b.labels, &b.annotations, b.for_duration)

@@ -206,7 +206,8 @@ fn validate_file(file: &RuleFile, options: &ParseOptions) -> Vec<String> {
             let format_position = |(line, column): FilePosition| format!("{line}:{column}: ");
             for (positions, message) in validate_rule(rule, options) {
                 let positions: String = positions.into_iter().map(format_position).collect();
-                let (group, name) = (golang::quote(&group.name), golang::quote(rule.name()));
+                let group = golang::quote(&group.name);
+                let name = golang::quote(rule.name());
                 errors.push(format!("{positions}group {group}, rule {}, {name}: {message}", index + 1));
             }
         }

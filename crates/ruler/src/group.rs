@@ -210,9 +210,11 @@ impl RunningGroup {
         mut due: DueEvaluation,
         global_rules: &mut [ScheduledRule<'g>],
     ) {
-        let (eval_time, shared) = (due.eval_time, &self.shared);
+        let eval_time = due.eval_time;
+        let shared = &self.shared;
         shared.metrics.iterations.get_or_create(&self.label).inc();
-        let (started, started_ms) = (shared.clock.monotonic_time(), shared.clock.now_ms());
+        let started = shared.clock.monotonic_time();
+        let started_ms = shared.clock.now_ms();
         let template_env = Arc::clone(&shared.template_env.read());
 
         let (mut samples, batches) = match &self.group.aggregation {
@@ -263,7 +265,8 @@ impl RunningGroup {
     /// Runs the expressions of a batch of independent rules once, without retries. Returns the
     /// results in the order of `batch`.
     async fn query_batch(&self, batch: &[usize], due: DueEvaluation) -> Vec<TimedQueryResult> {
-        let (group, shared) = (&self.group, &self.shared);
+        let group = &self.group;
+        let shared = &self.shared;
         let requests = batch.chunks(MAX_EXPRS_PER_REQUEST).map(|requests| async {
             let _permit = shared.eval_permits.request_permit(&group.tenant).wait_until_granted().await;
             let exprs = requests.iter().map(|index| group.rules[*index].expr.as_str()).collect();
@@ -282,7 +285,8 @@ impl RunningGroup {
         (first_result, query_duration): TimedQueryResult,
     ) -> RuleResult {
         let shared = &self.shared;
-        let (started, started_at) = (shared.clock.monotonic_time(), shared.clock.now_ms());
+        let started = shared.clock.monotonic_time();
+        let started_at = shared.clock.now_ms();
         shared.metrics.evaluations.get_or_create(&self.label).inc();
 
         let previous_state = self.rules[index].lock().0.clone();
@@ -321,7 +325,8 @@ impl RunningGroup {
         let health = if error.is_empty() { Health::Ok } else { Health::Err };
         if health == Health::Err && !self.stop.is_cancelled() {
             shared.metrics.failures.get_or_create(&self.label).inc();
-            let (Group { file, name, .. }, rule) = (&self.group, &self.group.rules[index]);
+            let Group { file, name, .. } = &self.group;
+            let rule = &self.group.rules[index];
             tracing::warn!(%file, group = %name, rule = %rule.name, index, slot = eval_time, %error, "failed to evaluate a rule");
         }
         self.rules[index].lock().1 = EvaluationReport { health, error, started_at, duration };
@@ -345,7 +350,8 @@ impl RunningGroup {
         template_env: &TemplateEnvironment,
         (result, coverage): (&[Sample], Option<&Coverage>),
     ) -> Result<Outcome, String> {
-        let (group, eval_time) = (&self.group, due.eval_time);
+        let group = &self.group;
+        let eval_time = due.eval_time;
         let timing = self.evaluation_time(due, coverage);
         let mut template_results = TemplateQueryResults::new();
 
@@ -390,9 +396,10 @@ impl RunningGroup {
     pub(crate) async fn clean_up_removed_group(&self) {
         let wait = Duration::from_millis(2 * self.group.interval.unsigned_abs());
         let removed_at = self.shared.clock.now_ms();
-        let (id, local_peer) = (self.group.id_hash(), self.shared.coordination.local_peer());
-        let (mut roster, mut takeover_watch) =
-            (self.shared.roster.subscribe(), self.shared.roster.subscribe());
+        let id = self.group.id_hash();
+        let local_peer = self.shared.coordination.local_peer();
+        let mut roster = self.shared.roster.subscribe();
+        let mut takeover_watch = self.shared.roster.subscribe();
 
         let taken_over = async {
             // These waits fail only on shutdown. The roster must first show that this node no
@@ -524,7 +531,8 @@ impl RunningGroup {
 
     /// Creates the group's metrics, so that they are exposed before the first evaluation.
     pub(crate) fn init_metrics(&self) {
-        let (metrics, label) = (&self.shared.metrics, &self.label);
+        let metrics = &self.shared.metrics;
+        let label = &self.label;
         metrics.interval.get_or_create(label).set(self.group.interval as f64 / 1000.0);
         metrics.rules.get_or_create(label).set(self.group.rules.len() as i64);
         for family in [&metrics.evaluations, &metrics.failures, &metrics.iterations, &metrics.missed] {

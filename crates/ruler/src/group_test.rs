@@ -124,11 +124,9 @@ struct Fixture {
 }
 
 fn new_fixture() -> Fixture {
-    let (queries, sink, alerts) = (
-        Arc::<ScriptedQueries>::default(),
-        Arc::<RecordingSink>::default(),
-        Arc::<RecordingAlertSink>::default(),
-    );
+    let queries = Arc::<ScriptedQueries>::default();
+    let sink = Arc::<RecordingSink>::default();
+    let alerts = Arc::<RecordingAlertSink>::default();
     let clock = Arc::new(ManualClock::new(1_000_000));
     let mut registry = Registry::default();
     let manager = Manager::new(

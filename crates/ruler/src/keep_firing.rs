@@ -62,7 +62,8 @@ impl RunningGroup {
                 let fired_at = Some(
                     self.group.firing_start_time(&self.group.rules[index], active_at).min(last_eval_time),
                 );
-                let (resolved_at, last_sent_at) = (None, None);
+                let resolved_at = None;
+                let last_sent_at = None;
                 let alert = Alert {
                     state,
                     annotations,

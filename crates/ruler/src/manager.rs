@@ -117,7 +117,8 @@ impl Manager {
         defaults: Defaults,
         options: &ParseOptions,
     ) -> Result<Vec<Group>, LoadError> {
-        let (mut groups, mut errors) = (Vec::new(), Vec::new());
+        let mut groups = Vec::new();
+        let mut errors = Vec::new();
         for path in files {
             match load_file(path, read(path), defaults, options) {
                 Ok(file_groups) => groups.extend(file_groups),
@@ -204,7 +205,8 @@ impl Manager {
         let state = old.snapshot_state().carry_over(&old.group, &group);
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
 
-        let (new, (started, has_started)) = (Arc::clone(&running), tokio::sync::oneshot::channel::<()>());
+        let new = Arc::clone(&running);
+        let (started, has_started) = tokio::sync::oneshot::channel::<()>();
         let task = tokio::spawn(async move {
             if let Err(error) = task.await {
                 tracing::error!(group = %old.group.name, %error, "a rule group stopped unexpectedly");
@@ -277,7 +279,8 @@ impl Manager {
             }
         });
 
-        let (mut views, mut warnings) = (BTreeMap::new(), Vec::new());
+        let mut views = BTreeMap::new();
+        let mut warnings = Vec::new();
         let responses = join_all(responses).await;
         // Groups are merged by token, because nodes may spell the same file differently.
         let mut add = |group: GroupView| views.insert(group.token.clone(), group);

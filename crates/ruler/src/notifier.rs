@@ -140,7 +140,8 @@ fn post_path(prefix: &str) -> String {
 /// Relabels the targets in `groups`. Returns the URLs of the kept Alertmanagers and of the dropped
 /// ones.
 fn relabel_alertmanagers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (Vec<String>, Vec<String>) {
-    let (mut kept, mut dropped) = (Vec::new(), Vec::new());
+    let mut kept = Vec::new();
+    let mut dropped = Vec::new();
     for group in groups {
         for target in &group.targets {
             let mut labels = LabelsBuilder::new();
@@ -279,7 +280,9 @@ impl Alertmanagers {
         });
 
         self.metrics.init_alertmanager(&endpoint.display_url);
-        let (this, set, task_endpoint) = (Arc::clone(self), Arc::clone(set), Arc::clone(&endpoint));
+        let this = Arc::clone(self);
+        let set = Arc::clone(set);
+        let task_endpoint = Arc::clone(&endpoint);
         self.tasks.spawn(async move { this.run_sender(&set, &task_endpoint).await });
         endpoint
     }
@@ -400,7 +403,8 @@ impl Alertmanagers {
 
             let mut parts = vec![batch.as_slice()];
             while let Some(part) = parts.pop() {
-                let (started, count) = (self.clock.monotonic_time(), part.len() as u64);
+                let started = self.clock.monotonic_time();
+                let count = part.len() as u64;
                 let error = match post_alerts(set, endpoint.url.expose(), part).await {
                     Ok(200..300) => {
                         let latency = self.clock.monotonic_time().saturating_sub(started);
@@ -435,7 +439,8 @@ impl Alertmanagers {
     /// Returns the URLs of the active Alertmanagers, and of those that relabelling dropped.
     pub fn active_and_dropped_urls(&self) -> (Vec<String>, Vec<String>) {
         let current = Arc::clone(&self.current.lock());
-        let (mut active, mut dropped) = (Vec::new(), Vec::new());
+        let mut active = Vec::new();
+        let mut dropped = Vec::new();
         for set in &current.sets {
             let discovered = set.discovered.lock();
             active.extend(discovered.0.values().map(|endpoint| endpoint.display_url.clone()));
@@ -557,7 +562,8 @@ mod tests {
         let length = |sizes: &[usize]| {
             batch_length(&sizes.iter().map(|size| Arc::new((Labels::empty(), json!({}), *size))).collect(), 3)
         };
-        let (half, huge) = (BATCH_BYTES / 2, BATCH_BYTES * 9);
+        let half = BATCH_BYTES / 2;
+        let huge = BATCH_BYTES * 9;
         assert_eq!([&[][..], &[1; 5], &[half; 5], &[huge, 1], &[1, huge]].map(length), [0, 3, 2, 1, 1]);
     }
 

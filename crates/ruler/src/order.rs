@@ -46,7 +46,8 @@ pub(crate) fn plan_batches(rules: &[Rule]) -> Vec<Batch> {
     let mut read: HashMap<Option<&str>, Vec<(Input<'_>, usize)>> = HashMap::new();
 
     for (index, rule) in rules.iter().enumerate() {
-        let (inputs, outputs) = (rule_inputs(rule), rule_outputs(rule));
+        let inputs = rule_inputs(rule);
+        let outputs = rule_outputs(rule);
         let mut batch = 0;
         for input in &inputs {
             let candidates: Vec<_> = match input.exact_name() {

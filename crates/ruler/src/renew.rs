@@ -45,7 +45,8 @@ impl RunningGroup {
     /// Returns the firing alerts that are overdue for a resend, and marks them as sent. `started`
     /// is when this node took the group over.
     fn take_overdue_alerts(&self, period: i64, started: i64) -> Vec<OutgoingAlert> {
-        let (now, template_env) = (self.shared.clock.now_ms(), Arc::clone(&self.shared.template_env.read()));
+        let now = self.shared.clock.now_ms();
+        let template_env = Arc::clone(&self.shared.template_env.read());
         let mut overdue = Vec::new();
         for (rule, state) in self.group.rules.iter().zip(&self.rules) {
             let state = &mut state.lock().0;

@@ -29,7 +29,8 @@ impl RunningGroup {
     /// Rebuilds the state of the rules after the evaluation at `last_eval_time`, which another node
     /// or an earlier run of this node performed.
     pub(crate) async fn resume_state(&self, last_eval_time: i64) {
-        let (group, shared) = (&self.group, &self.shared);
+        let group = &self.group;
+        let shared = &self.shared;
         if group.aggregation.is_some() {
             // An aggregation resumes from its checkpoint.
             return;
@@ -102,7 +103,8 @@ impl RunningGroup {
         alert_samples: &[LastSample],
         due: DueEvaluation,
     ) -> (RuleState, EvaluationReport) {
-        let (group, last_eval_time) = (&self.group, due.eval_time);
+        let group = &self.group;
+        let last_eval_time = due.eval_time;
         let _permit = self.shared.eval_permits.request_permit(&group.tenant).wait_until_granted().await;
         let template_env = Arc::clone(&self.shared.template_env.read());
         let mut stored_state = state_from_alert_series(group, rule, last_eval_time, alert_samples);

@@ -75,8 +75,8 @@ pub fn check_global_names(groups: &[Group]) -> Result<(), String> {
     let local: BTreeSet<&String> = local.iter().map(|(_, rule)| &rule.name).collect();
 
     for (group, rule) in global {
-        let (same_name, only_global) =
-            (Matcher::equal(METRIC_NAME, &rule.name), Matcher::equal(REGION_LABEL, ""));
+        let same_name = Matcher::equal(METRIC_NAME, &rule.name);
+        let only_global = Matcher::equal(REGION_LABEL, "");
         let is_input =
             |matchers: &[Matcher]| matchers.contains(&same_name) && !matchers.contains(&only_global);
         if local.contains(&rule.name)
@@ -104,8 +104,8 @@ mod tests {
 
     #[test]
     fn global_output_is_marked_and_has_the_same_timestamps_everywhere() {
-        let (eu, us) =
-            (test_group("a.yml", "up", RuleScope::Global), test_group("b.yml", "up", RuleScope::Partial));
+        let eu = test_group("a.yml", "up", RuleScope::Global);
+        let us = test_group("b.yml", "up", RuleScope::Partial);
         assert_eq!(eu.eval_time_at_or_before(1_000_000), us.eval_time_at_or_before(1_000_000));
         let recorded = eu.rules[0].recorded_labels(&Labels::empty().with_label(REGION_LABEL, "ap")).unwrap();
         assert_eq!(

@@ -56,9 +56,11 @@ impl RunningGroup {
         self.evaluated_at.store(due.eval_time, Ordering::Relaxed);
 
         let mut missing_regions = RegionMask::default();
-        let (mut alerts, mut outputs) = (Vec::new(), Vec::with_capacity(results.len()));
+        let mut alerts = Vec::new();
+        let mut outputs = Vec::with_capacity(results.len());
         for RuleResult { index, started_at, duration, outcome } in results {
-            let (samples, stale_series) = (Vec::new(), Vec::new());
+            let samples = Vec::new();
+            let stale_series = Vec::new();
             let mut output =
                 RuleOutput { index, started_at, duration, samples, stale_series, error: String::new() };
             match outcome {

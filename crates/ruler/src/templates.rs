@@ -457,7 +457,8 @@ mod tests {
 
     #[test]
     fn queries_without_a_result_are_reported_as_missing() {
-        let (template_env, query_results) = (TemplateEnvironment::default(), TemplateQueryResults::new());
+        let template_env = TemplateEnvironment::default();
+        let query_results = TemplateQueryResults::new();
         let functions = TemplateFunctions::new(0, &template_env, &query_results);
         let data = template_env.template_data(&up_sample("a", 1.0));
         for text in [r#"{{ query "a" }}"#, r#"{{ query "b" }}{{ query "c" }}"#] {

@@ -53,7 +53,8 @@ impl RunningGroup {
     /// Evaluates the group whenever this node owns it, until the group is stopped. Returns only
     /// between two evaluations.
     pub(crate) async fn run(self: Arc<Self>) {
-        let (id, local_peer) = (self.group.id_hash(), self.shared.coordination.local_peer());
+        let id = self.group.id_hash();
+        let local_peer = self.shared.coordination.local_peer();
         let mut roster = self.shared.roster.subscribe();
         while !self.stop.is_cancelled() {
             let ownership = async {
@@ -100,7 +101,8 @@ impl RunningGroup {
     /// Determines where to continue the group, and rebuilds its state if needed. Returns `None` if
     /// another node owns the group after all.
     async fn take_over(&self) -> Option<StartPoint> {
-        let (group, clock) = (&self.group, &self.shared.clock);
+        let group = &self.group;
+        let clock = &self.shared.clock;
         let mut changes = self.shared.coordination.watch_changes();
         loop {
             changes.borrow_and_update();
@@ -188,7 +190,8 @@ impl RunningGroup {
         let StartPoint { mut progress, mut eval_time, first_future_time } = start;
         let mut roster = self.shared.roster.subscribe();
         let local_peer = self.shared.coordination.local_peer();
-        let (mut completed, mut skipped) = (0u64, 0u64);
+        let mut completed = 0u64;
+        let mut skipped = 0u64;
         let mut global_rules = self.schedule_global_rules();
 
         loop {
@@ -385,7 +388,8 @@ impl RunningGroup {
     /// Returns once that owner has taken over, because this node's last writes may become visible
     /// late.
     pub(crate) async fn hand_over_to_owner(&self) {
-        let (id, local_peer) = (self.group.id_hash(), self.shared.coordination.local_peer());
+        let id = self.group.id_hash();
+        let local_peer = self.shared.coordination.local_peer();
         let mut roster = self.shared.roster.subscribe();
         loop {
             let owner = roster.borrow_and_update().owner(id).copied();

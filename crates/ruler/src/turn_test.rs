@@ -94,7 +94,8 @@ impl Queries for World {
         }
         let result = Promql.evaluate_instant(&self.data.lock(), expr, time, 60_000).map_err(Failure::invalid);
         Box::pin(async move {
-            let (delay, latency) = (self.next_query_delay.lock().take(), *self.query_latency.lock());
+            let delay = self.next_query_delay.lock().take();
+            let latency = *self.query_latency.lock();
             sleep(delay.unwrap_or(latency)).await;
             result
         })
@@ -582,7 +583,8 @@ async fn takeover_with_a_changed_rule_resolves_only_the_alerts_of_that_rule() {
         let _next = world.start_node(1, 1, &rules.replace("x > 0", "x < 0")).await;
         sleep(SECOND * 30).await;
 
-        let (now, sent) = (world.clock.now_ms(), world.sent_alerts.lock().clone());
+        let now = world.clock.now_ms();
+        let sent = world.sent_alerts.lock().clone();
         let resolved = sent.iter().filter(|(_, alert)| alert.ends_at <= now);
         assert_eq!(resolved.map(|(_, alert)| alert.annotations.get("i")).collect::<Vec<_>>(), [Some("of 1")]);
         let remaining = world.instant_query(&TenantId::anonymous(), "ALERTS", now, "").await.unwrap();

@@ -409,7 +409,8 @@ impl BodyReader<'_> {
             }
         };
 
-        let (first_sample, first_histogram) = (self.out.samples.len(), self.out.histograms.len());
+        let first_sample = self.out.samples.len();
+        let first_histogram = self.out.histograms.len();
         match value {
             Value::Float(value) => {
                 self.out.samples.push(Sample { timestamp, value });

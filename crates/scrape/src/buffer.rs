@@ -110,7 +110,8 @@ fn enqueue_scrape(
 ) -> Result<oneshot::Receiver<Delivery>, Delivery> {
     let mut state = shared.buffer.0.lock();
     let previous = state.queues.get(&target).and_then(VecDeque::back).map(|(previous, _)| previous);
-    let (is_first, bytes) = (previous.is_none(), batch_memory_size(&batch, previous));
+    let is_first = previous.is_none();
+    let bytes = batch_memory_size(&batch, previous);
     let reason = |state: &State| {
         state.last_error.clone().unwrap_or_else(|| "earlier scrapes are not stored yet".into())
     };
@@ -181,7 +182,8 @@ fn classify_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>)
     };
 
     metrics.write_failures.inc();
-    let (mut state, error) = (shared.buffer.0.lock(), failure.to_string());
+    let mut state = shared.buffer.0.lock();
+    let error = failure.to_string();
     if !matches!(failure.code, Code::Unavailable | Code::Timeout | Code::WrongOwner) {
         state.count_dropped(metrics, DropReason::Rejected, 1, &error);
         return Delivery::Dropped(error);
@@ -199,7 +201,8 @@ fn classify_write_result(shared: &Shared, outcome: Result<WriteReport, Failure>)
 fn remove_oldest_scrape(shared: &Shared, target: u64) -> bool {
     let mut state = shared.buffer.0.lock();
     let Some(queue) = state.queues.get_mut(&target) else { return true };
-    let (bytes, is_last) = (queue.pop_front().map_or(0, |(_, bytes)| bytes), queue.is_empty());
+    let bytes = queue.pop_front().map_or(0, |(_, bytes)| bytes);
+    let is_last = queue.is_empty();
     state.bytes -= bytes;
     shared.metrics.buffer_bytes.set(state.bytes as i64);
     if is_last {

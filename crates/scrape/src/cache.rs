@@ -258,7 +258,8 @@ impl SeriesCache {
         }
         self.label_bytes = bytes.into();
 
-        let (entries, hasher) = (&self.entries, &self.hasher);
+        let entries = &self.entries;
+        let hasher = &self.hasher;
         let rehash =
             |slot: &u32| hasher.hash_one((entries[*slot as usize].kind, &*entries[*slot as usize].text));
         for slot in 0..entries.len() as u32 {

@@ -203,7 +203,8 @@ impl Manager {
         store: &dyn CoordinationStore,
         request: PeerRequest,
     ) -> (Vec<(NodeId, T)>, Vec<String>) {
-        let (local_node, peers) = (store.node_id(), store.peers());
+        let local_node = store.node_id();
+        let peers = store.peers();
         let others = store.members().into_iter().filter(|(node, _)| *node != local_node);
         let requests = others.map(|(node, name)| {
             let peers = &peers;
@@ -229,7 +230,8 @@ impl Manager {
             }
         });
 
-        let (mut responses, mut warnings) = (Vec::new(), Vec::new());
+        let mut responses = Vec::new();
+        let mut warnings = Vec::new();
         for result in join_all(requests.collect::<Vec<_>>()).await {
             match result {
                 Ok(response) => responses.push(response),
@@ -263,7 +265,8 @@ impl Manager {
                 |(job, hash): &(&String, &u64)| local.pools.get(*job).is_some_and(|local| local != *hash);
             let jobs: Vec<&str> = report.pools.iter().filter(differs).map(|(job, _)| job.as_str()).collect();
             if !jobs.is_empty() {
-                let (node_name, jobs) = (name(*node), jobs.join(", "));
+                let node_name = name(*node);
+                let jobs = jobs.join(", ");
                 notes.push(format!("the configuration of node {node_name} differs for these jobs: {jobs}"));
             }
         }

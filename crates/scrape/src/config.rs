@@ -195,10 +195,8 @@ mod tests {
             refresh: Duration::from_secs(1),
             http: Box::new(HttpConfig::default()),
         };
-        let (static_source, file) = (
-            Discovery::Static(Vec::new()),
-            Discovery::File { patterns: Vec::new(), refresh: Duration::from_secs(1) },
-        );
+        let static_source = Discovery::Static(Vec::new());
+        let file = Discovery::File { patterns: Vec::new(), refresh: Duration::from_secs(1) };
         let remote = http("https://u:p@sd.example.org:80/targets?a=b");
 
         for (sources, is_shared) in [

@@ -173,7 +173,8 @@ impl TargetsView for Manager {
 
     fn dropped_targets(&self) -> (Vec<TargetStatus>, BTreeMap<String, usize>) {
         let pools = self.pools.lock().clone();
-        let (mut targets, mut counts) = (Vec::new(), BTreeMap::new());
+        let mut targets = Vec::new();
+        let mut counts = BTreeMap::new();
         for (name, pool) in pools {
             let (kept, count) = pool.dropped_targets();
             targets.extend(kept);

@@ -135,7 +135,8 @@ impl Pool {
             shared.spawn(Arc::clone(&pool).run_shared_discovery(Arc::clone(store)));
         }
 
-        let (task_pool, mut owned_buckets) = (Arc::clone(&pool), shared.share.subscribe());
+        let task_pool = Arc::clone(&pool);
+        let mut owned_buckets = shared.share.subscribe();
         shared.spawn(async move {
             loop {
                 tokio::select! {
@@ -264,7 +265,8 @@ impl Pool {
         }
 
         let mut wanted: HashMap<u64, Arc<Target>> = HashMap::new();
-        let (mut dropped, mut dropped_count) = (Vec::new(), 0usize);
+        let mut dropped = Vec::new();
+        let mut dropped_count = 0usize;
         for group in state.groups.iter().flatten().flatten() {
             for outcome in build_group_targets(group, &job) {
                 match outcome {
@@ -384,7 +386,8 @@ impl Pool {
     /// targets of other nodes if this node discovered them: the node that owns a target when its
     /// end marker is due writes the marker.
     fn retain_targets(&self, state: &mut State, keep: impl Fn(&u64, &DiscoveredTarget) -> bool) {
-        let (owned_buckets, now) = (self.shared.share.owned_buckets(), self.shared.clock.monotonic_time());
+        let owned_buckets = self.shared.share.owned_buckets();
+        let now = self.shared.clock.monotonic_time();
         let serves_peers = state.discovery_fingerprint.is_some() && self.uses_shared_discovery();
         let State { discovered, active, discovery_fingerprint, removed, .. } = state;
         removed.retain(|target| discovery_fingerprint.is_none() || target.expires_at > now);
@@ -417,8 +420,9 @@ impl Pool {
     /// this node owns the target by then.
     fn schedule_end_marker(&self, target: &Arc<Target>, bucket: Option<u16>) {
         if bucket.is_some() && self.shared.share.owned_buckets().is_sharded() {
-            let (shared, name, target) =
-                (Arc::clone(&self.shared), self.pool_shared.name.clone(), Arc::clone(target));
+            let shared = Arc::clone(&self.shared);
+            let name = self.pool_shared.name.clone();
+            let target = Arc::clone(target);
             self.shared.spawn(async move { write_end_marker(&shared, &name, &target, bucket).await });
         }
     }

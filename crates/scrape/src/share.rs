@@ -251,7 +251,8 @@ async fn install_fence(shared: &Arc<Shared>, store: &Arc<dyn CoordinationStore>,
     let Err(error) = result else { return };
 
     tracing::warn!(%error, "failed to notify a shard that targets have a new owner; will retry");
-    let (store, fence) = (Arc::clone(store), fence.clone());
+    let store = Arc::clone(store);
+    let fence = fence.clone();
     shared.spawn(async move {
         loop {
             tokio::time::sleep(RETRY_DELAY).await;

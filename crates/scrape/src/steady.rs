@@ -40,7 +40,8 @@ impl CachedBody {
     pub(crate) fn new(input: &ScrapeInput<'_>, lines: SampleLines, stats: &AppendStats) -> Option<Self> {
         let AppendStats { scraped: count, after_relabelling, duplicates, .. } = *stats;
         let template = Template::new(input.body, &lines.ends)?;
-        let (format, appended) = (input.format, lines.appended);
+        let format = input.format;
+        let appended = lines.appended;
         Some(Self { template, format, appended, scraped: count, after_relabelling, duplicates })
     }
 
@@ -194,7 +195,8 @@ mod tests {
             ),
             scrapes in proptest::collection::vec((0..8usize, proptest::collection::vec("[0-9]{1,3}|NaN|1e3|x", 6)), 1..12),
         ) {
-            let (mut steady, mut read) = (Scraper::new(), Scraper::new());
+            let mut steady = Scraper::new();
+            let mut read = Scraper::new();
             for (at, (text, values)) in scrapes.into_iter().enumerate() {
                 // Repeat the first text most of the time.
                 let lines = texts[text / 7].iter().zip(&values);

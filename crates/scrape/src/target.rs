@@ -490,7 +490,9 @@ mod tests {
             }
         };
 
-        let (a, b, c) = (make("30s", "/m"), make("1m", "/m"), make("30s", "/n"));
+        let a = make("30s", "/m");
+        let b = make("1m", "/m");
+        let c = make("30s", "/n");
         assert!(a.key != b.key && a.id == b.id);
         assert!(a.key != c.key && a.id != c.id);
         assert_eq!((b.interval, b.timeout), (Duration::from_secs(60), Duration::from_secs(10)));

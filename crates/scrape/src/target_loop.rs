@@ -148,7 +148,8 @@ impl OwnershipPeriod {
 
     /// Creates an open-ended period with the start time and epoch of `since`.
     pub(crate) fn new(bucket: Option<u16>, since: OwnedSince) -> Self {
-        let (epoch, until) = (AtomicU64::new(since.epoch), AtomicI64::new(i64::MAX));
+        let epoch = AtomicU64::new(since.epoch);
+        let until = AtomicI64::new(i64::MAX);
         Self { bucket, from: since.from, epoch, until }
     }
 
@@ -210,7 +211,8 @@ impl TargetLoop {
                 return;
             }
 
-            let (timestamp, token) = (schedule.aligned_timestamp(now), self.ownership.fencing_token(due));
+            let timestamp = schedule.aligned_timestamp(now);
+            let token = self.ownership.fencing_token(due);
             let scrape = std::panic::AssertUnwindSafe(scraper.scrape(timestamp, token)).catch_unwind().await;
             (needs_end_marker, next) = (true, schedule.next_scrape_time(due, clock.now_ms()));
             if scrape.is_err() {
@@ -572,7 +574,8 @@ impl Scraper {
     /// (duplicates, too far ahead). Logs the warning when the reasons change. Exemplars are
     /// ignored, since targets keep exposing old ones.
     fn report_rejected_samples(&mut self, written: WriteReport, sent: u64, skipped: (u64, u64)) -> String {
-        let (mut rejected, mut texts) = (written.rejected, written.first_reasons);
+        let mut rejected = written.rejected;
+        let mut texts = written.first_reasons;
         for (reason, count, text) in [
             (RejectReason::DuplicateTimestamp, skipped.0, "a series appears more than once in the scrape"),
             (RejectReason::TooFarAhead, skipped.1, "a timestamp is more than 10 minutes ahead"),
@@ -590,7 +593,8 @@ impl Scraper {
             return String::new();
         }
 
-        let (lost, total) = (rejected.values().sum::<u64>(), sent + skipped.0 + skipped.1);
+        let lost = rejected.values().sum::<u64>();
+        let total = sent + skipped.0 + skipped.1;
         let names: Vec<&str> = reasons.iter().map(|reason| reason.as_str()).collect();
         let first = texts.iter().find(|text| !text.starts_with("exemplar")).map_or("", String::as_str);
         let colon = if first.is_empty() { "" } else { ": " };

@@ -99,7 +99,8 @@ fn is_too_wide(side: &Buckets) -> bool {
 /// Merges the buckets that begin inside the zero bucket into it, and raises its threshold to their
 /// upper bound.
 fn widen_zero_bucket(out: &mut Histogram, sides: &mut [Buckets; 2]) {
-    let (schema, threshold) = (out.schema, out.zero_threshold);
+    let schema = out.schema;
+    let threshold = out.zero_threshold;
     for side in sides {
         while let Some(bucket) =
             side.first_entry().filter(|b| exponential_bound(b.key() - 1, schema) < threshold)
@@ -111,7 +112,8 @@ fn widen_zero_bucket(out: &mut Histogram, sides: &mut [Buckets; 2]) {
 }
 
 fn to_spans_and_counts(side: &Buckets) -> Option<(Vec<Span>, Vec<f64>)> {
-    let (mut spans, mut end) = (Vec::<Span>::new(), 0);
+    let mut spans = Vec::<Span>::new();
+    let mut end = 0;
     for index in side.keys() {
         match spans.last_mut() {
             Some(span) if *index == end => span.length += 1,

@@ -211,10 +211,8 @@ impl BatchPieces {
     /// Builds a piece with the samples and histograms between two offsets.
     fn samples_piece(&mut self, batch: &ShardBatch, from: BatchOffsets, until: BatchOffsets) -> ShardBatch {
         let ranges_of = |index: usize| {
-            let (first, end) = (
-                index.checked_sub(1).map_or((0, 0), |before| series_end_offsets(batch, before)),
-                series_end_offsets(batch, index),
-            );
+            let first = index.checked_sub(1).map_or((0, 0), |before| series_end_offsets(batch, before));
+            let end = series_end_offsets(batch, index);
             let samples = first.0.max(from.0)..end.0.min(until.0);
             let histograms = first.1.max(from.1)..end.1.min(until.1);
             (

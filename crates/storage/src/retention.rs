@@ -54,7 +54,8 @@ impl SelectorTable {
 
     /// Decodes the output of [`Self::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let (mut reader, mut rows) = (Reader::new(bytes), Vec::new());
+        let mut reader = Reader::new(bytes);
+        let mut rows = Vec::new();
         while !reader.is_empty() {
             let tenant = Some(reader.read_str()?).filter(|name| !name.is_empty());
             let tenant = tenant.map(TenantId::new).transpose().map_err(|_| reader.invalid_field("tenant"))?;

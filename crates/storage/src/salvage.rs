@@ -175,7 +175,8 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
         let mut key = key_with_byte(high);
         let mut below = key_with_byte(high - 1);
         for _ in 0..from.len().max(16) {
-            let (mut low, mut top) = (0usize, 256usize);
+            let mut low = 0usize;
+            let mut top = 256usize;
             while low < top {
                 let middle = low.midpoint(top);
                 if is_readable(&[&below[..], &[middle as u8]].concat()) {
@@ -201,7 +202,8 @@ fn next_readable_key(kv: &dyn Kv, family: Family, from: &[u8]) -> Option<Vec<u8>
 fn copy_readable(from: &dyn Kv, to: &dyn Kv) -> Result<Vec<(Family, Gap)>, StorageError> {
     let mut gaps = Vec::new();
     for family in Family::ALL {
-        let (mut batch, mut bytes) = (Batch::default(), 0);
+        let mut batch = Batch::default();
+        let mut bytes = 0;
         let unreadable = scan_readable(from, family, |key, value| {
             bytes += key.len() + value.len();
             batch.put(family, key.to_vec(), value.to_vec());
@@ -288,7 +290,8 @@ impl Findings {
             let name = |key: &Option<Vec<u8>>, fallback: &str| {
                 key.as_deref().map_or(fallback.into(), |key| describe_record(family, key))
             };
-            let (after, before) = (name(after, "the beginning"), name(before, "the end"));
+            let after = name(after, "the beginning");
+            let before = name(before, "the end");
             let family = family.name();
             self.report.unreadable.push(format!("{family}: data between {after} and {before}: {reason}"));
         }
@@ -403,8 +406,8 @@ fn check_state_records(kv: &dyn Kv, findings: &mut Findings) -> Result<(), Stora
     findings.add_gaps(Family::State, &gaps);
 
     for shard in without_mark {
-        let (name, reason) =
-            (format!("mark of shard {shard}"), "it is lost: the shard cannot be opened".to_owned());
+        let name = format!("mark of shard {shard}");
+        let reason = "it is lost: the shard cannot be opened".to_owned();
         findings.report.corrupt.push(SalvagedRecord { name, reason, moved: false });
     }
     Ok(())

@@ -72,7 +72,8 @@ impl StatusSum {
         totals.max_time = totals.max_time.max(reader.read_signed()?);
 
         while !reader.is_empty() {
-            let (name, value) = (reader.read_str()?, reader.read_str()?);
+            let name = reader.read_str()?;
+            let value = reader.read_str()?;
             let series = self.labels.entry_ref(name).or_default().entry_ref(value).or_default();
             *series = series.saturating_add(reader.read_varint()?);
         }

@@ -77,7 +77,8 @@ struct StoreSizes(Weak<Store>);
 impl Collector for StoreSizes {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let Some(store) = self.0.upgrade() else { return Ok(()) };
-        let (shared, memory) = (&store.shared, store.kv.memory());
+        let shared = &store.shared;
+        let memory = store.kv.memory();
         let days_in_pages = store.open_shards().iter().map(|shard| shard.days_in_pages() as u64).sum();
         for (name, help, value) in [
             (

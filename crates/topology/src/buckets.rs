@@ -186,7 +186,8 @@ mod tests {
         for targets in [100, 1000, 10_000] {
             let loads = random_loads(targets);
             for n in [1, 2, 3, 4, 7, 12] {
-                let (few, more) = (node_ids(0..n), node_ids(0..n + 1));
+                let few = node_ids(0..n);
+                let more = node_ids(0..n + 1);
                 let before = assign_buckets(&[], &few, &loads);
                 let grown = assign_buckets(&before, &more, &loads);
                 let shrunk = assign_buckets(&grown, &few, &loads);

@@ -87,7 +87,8 @@ impl Layout {
         let load = |shard: &ShardId| loads.get(shard).copied().unwrap_or_default();
         let sum =
             |field: fn((u64, u64)) -> u64| self.shards.keys().map(|shard| field(load(shard)) as f64).sum();
-        let (bytes, series): (f64, f64) = (sum(|load| load.0), sum(|load| load.1));
+        let bytes: f64 = sum(|load| load.0);
+        let series: f64 = sum(|load| load.1);
 
         let even_share = 1.0 / self.shards.len().max(1) as f64;
         let share = |amount: u64, total: f64| if total > 0.0 { amount as f64 / total } else { even_share };
@@ -309,7 +310,8 @@ impl Layout {
         let change = |from, to| ReplicaChange { shard, from: Some(from), to };
 
         if replicas.nodes.len() > self.replication_factor && !replicas.is_moving() {
-            let (mut remaining, mut removals) = (replicas.nodes.clone(), Vec::new());
+            let mut remaining = replicas.nodes.clone();
+            let mut removals = Vec::new();
             while remaining.len() > self.replication_factor.max(1) {
                 let worst = remaining.iter().copied().max_by(|a, b| {
                     let key = |node: NodeId| {
@@ -358,8 +360,8 @@ impl Layout {
                 return None;
             }
 
-            let (to, others) =
-                (self.pick_move_target(*shard, from, &loads)?, without_node(&replicas.nodes, from));
+            let to = self.pick_move_target(*shard, from, &loads)?;
+            let others = without_node(&replicas.nodes, from);
             let improves_spread =
                 self.replicas_in_same_zone(to, &others) < self.replicas_in_same_zone(from, &others);
             improves_spread.then_some(ReplicaChange { shard: *shard, from: Some(from), to: Some(to) })
@@ -493,7 +495,8 @@ impl Layout {
             remaining_sites.map(|(_, (site, _))| site)
         };
 
-        let (left, factor) = (remaining_sites(Some(node)).count(), self.replication_factor);
+        let left = remaining_sites(Some(node)).count();
+        let factor = self.replication_factor;
         if left < factor.max(1) {
             return Some(format!(
                 "each shard has {factor} replicas, which need {factor} nodes, and {left} would be left: add a node first, or \
@@ -504,7 +507,8 @@ impl Layout {
         let zones = |excluded| {
             remaining_sites(excluded).map(Site::zone_key).collect::<BTreeSet<_>>().len().min(factor)
         };
-        let (before, after) = (zones(None), zones(Some(node)));
+        let before = zones(None);
+        let after = zones(Some(node));
         (after < before && !allow_fewer_zones).then(|| {
             format!(
                 "the replicas of a shard are in {before} zones and would be in {after}: add a node in zone {:?} first, or allow \

@@ -238,8 +238,10 @@ mod tests {
                 let instance = if with { zone } else { "" };
                 Labels::from_pairs([("job", job), ("instance", instance), ("zone", zone), ("__name__", "x")]).unwrap()
             };
-            let (x, y) = (make(&a, &zone), make(&b, &other));
-            let (x, y) = (place_series(&TenantId::anonymous(), &x), place_series(&TenantId::anonymous(), &y));
+            let x = make(&a, &zone);
+            let y = make(&b, &other);
+            let x = place_series(&TenantId::anonymous(), &x);
+            let y = place_series(&TenantId::anonymous(), &y);
             let shift = if with { LOW_BITS } else { 56 };
             prop_assert_eq!(x.key >> shift, (x.source.0 >> 64) as u64 >> shift);
             if x.key >> shift < y.key >> shift {

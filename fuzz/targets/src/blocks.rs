@@ -39,7 +39,8 @@ pub(crate) fn fuzz_chunk(data: &[u8]) {
     let Some((encoding, bytes)) = data.split_first() else { return };
     // A float can be encoded in one bit, so large inputs keep only some of their samples.
     let keep = |timestamp: i64| data.len() < 1_000 || timestamp % 64 == 0;
-    let (mut direct, mut framed) = (SeriesData::default(), SeriesData::default());
+    let mut direct = SeriesData::default();
+    let mut framed = SeriesData::default();
     let is_valid = decode_chunk((*encoding).into(), bytes, CHUNK_LIMIT, &keep, &mut direct).is_ok();
 
     let file =
@@ -75,7 +76,9 @@ pub(crate) fn fuzz_index(data: &[u8]) {
 
 fn check_index_file(file: &[u8]) {
     let Ok(mut index) = Index::open(file) else { return };
-    let (mut position, mut scanned, mut looked_up) = (0, SeriesEntry::default(), SeriesEntry::default());
+    let mut position = 0;
+    let mut scanned = SeriesEntry::default();
+    let mut looked_up = SeriesEntry::default();
     while let Ok(true) = index.next_series(&mut position, &mut scanned) {
         assert!(index.read_series(scanned.id, &mut looked_up).is_ok());
         assert_eq!(scanned.chunks, looked_up.chunks);

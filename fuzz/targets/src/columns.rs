@@ -8,7 +8,9 @@ use model::Histogram;
 pub(crate) fn fuzz_chunk_decode(data: &[u8]) {
     let Some((count, column)) = data.split_first() else { return };
     let count = usize::from(*count) * 5;
-    let (mut values, mut timestamps, mut histograms) = (Vec::new(), Vec::new(), Vec::<Arc<Histogram>>::new());
+    let mut values = Vec::new();
+    let mut timestamps = Vec::new();
+    let mut histograms = Vec::<Arc<Histogram>>::new();
 
     if chunk::decode_values(column, count, &mut values).is_ok() {
         assert_eq!(values.len(), count);
@@ -55,13 +57,15 @@ pub(crate) fn fuzz_chunk_round_trip(data: &[u8]) {
     };
 
     let mut encoder = chunk::Encoder::new();
-    let (mut bytes, mut decoded) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut decoded = Vec::new();
     encoder.encode_values(&floats, &mut bytes);
     chunk::decode_values(&bytes, floats.len(), &mut decoded).expect("encoded values decode");
     let bits = |values: &[f64]| values.iter().map(|value| value.to_bits()).collect::<Vec<_>>();
     assert_eq!(bits(&decoded), bits(&floats));
 
-    let (mut bytes, mut decoded) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut decoded = Vec::new();
     encoder.encode_timestamps(&integers, &mut bytes);
     chunk::decode_timestamps(&bytes, integers.len(), &mut decoded).expect("encoded timestamps decode");
     assert_eq!(decoded, integers);

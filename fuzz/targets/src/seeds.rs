@@ -140,7 +140,8 @@ fn seed_import_messages() -> [Vec<u8>; 2] {
         starts: vec![0, 5, 5, 7],
     };
 
-    let (mut frame, chunks) = (Vec::new(), formats::remote_read::encode_chunks(&series([10, 20, 30, 41])));
+    let mut frame = Vec::new();
+    let chunks = formats::remote_read::encode_chunks(&series([10, 20, 30, 41]));
     formats::remote_read::put_frames(&mut frame, &[("__name__", "h")], &chunks, 0, 1 << 20);
     let header_len = model::varint::read(&frame).expect("a length").1 + 4;
 

@@ -23,7 +23,8 @@ pub(crate) fn fuzz_page(data: &[u8]) {
     let Ok(page) = PageReader::open(bytes) else { return };
     assert!(page.min_time() <= page.max_time());
 
-    let (mut scratch, mut series) = (PageScratch::new(), SeriesData::default());
+    let mut scratch = PageScratch::new();
+    let mut series = SeriesData::default();
     let entries: Vec<_> = page.series().collect();
     for (i, entry) in entries.iter().enumerate() {
         assert_eq!(page.find_slot(entry.slot), Some(i));

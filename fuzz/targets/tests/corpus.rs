@@ -71,7 +71,8 @@ fn run_within_memory_limit(target: &Target, input: &[u8], description: &str) {
     let before = MEMORY.current_usage();
     (target.run)(input);
     let used = MEMORY.peak_usage().saturating_sub(before);
-    let (name, limit) = (target.name, memory_limit(target, input.len()));
+    let name = target.name;
+    let limit = memory_limit(target, input.len());
     assert!(
         used <= limit,
         "{name}: {description}: {used} bytes for {} of input, the limit is {limit}",

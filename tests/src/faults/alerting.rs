@@ -88,8 +88,8 @@ fn interrupt_evaluation(
     s.cluster.proxy.set_baseline(&LinkCondition::default());
     let step_line = injected?;
 
-    let (group, eval_time) =
-        (log_field(&step_line, "group")?, log_field(&step_line, "slot")?.parse::<i64>()?);
+    let group = log_field(&step_line, "group")?;
+    let eval_time = log_field(&step_line, "slot")?.parse::<i64>()?;
     let is_takeover = |line: &str| {
         line.contains("resuming the rule group on this node")
             && log_field(line, "group").is_ok_and(|name| name == group)

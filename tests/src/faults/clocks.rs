@@ -131,7 +131,8 @@ fn apply_clock_fault(s: &mut Scenario, fault: Fault, node: usize) -> Result<()> 
             wait_for_progress(s)
         }
         _ => {
-            let (mut times_ahead, mut times_behind) = (0, 0);
+            let mut times_ahead = 0;
+            let mut times_behind = 0;
             for step in ["+90", "-90", "+1", "-1", "+7200", "-7200"].iter().cycle().take(18) {
                 set_clock(s, step)?;
                 run_load_for(s, 50, 100);
@@ -172,7 +173,8 @@ fn check_future_limit(s: &mut Scenario, slow_node: usize) -> Result<()> {
         Ok((status, String::from_utf8_lossy(&text).into_owned()))
     };
 
-    let (accepted, rejected) = (format!("taken-{now}"), format!("refused-{now}"));
+    let accepted = format!("taken-{now}");
+    let rejected = format!("refused-{now}");
     let (status, text) = send(slow_node, &rejected, now + HOUR_MS)?;
     ensure!(
         status == 400 && text.contains("future"),

@@ -66,8 +66,10 @@ impl Target {
 
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?.to_string();
-        let (drop_first_series, scrapes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (should_drop, scrape_counter) = (Arc::clone(&drop_first_series), Arc::clone(&scrapes));
+        let drop_first_series = Arc::new(AtomicBool::new(false));
+        let scrapes = Arc::new(AtomicU64::new(0));
+        let should_drop = Arc::clone(&drop_first_series);
+        let scrape_counter = Arc::clone(&scrapes);
 
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {

@@ -23,7 +23,8 @@ pub(super) fn force_oom_kills(s: &mut Scenario, node: usize) -> Result<u64> {
     let needed_bytes = process_memory_bytes(s.cluster.node(node)?.pid())?;
     s.cluster.kill(node)?;
 
-    let (mut total_kills, mut percent) = (0, 60);
+    let mut total_kills = 0;
+    let mut percent = 60;
     while total_kills < REQUIRED_OOM_KILLS {
         ensure!(percent > 0, "no limit on {needed_bytes} bytes of memory had the node killed");
         let group = Cgroup::with_memory_limit(needed_bytes * percent / 100)?;
@@ -54,7 +55,8 @@ pub(super) fn force_oom_kills(s: &mut Scenario, node: usize) -> Result<u64> {
 /// quota until the node is throttled. The CPU that a node needs depends on the build profile.
 pub(super) fn throttle_cpu(s: &mut Scenario, node: usize) -> Result<u64> {
     let pid = s.cluster.node(node)?.pid();
-    let (started, cpu_before) = (s.clock.monotonic_time(), process_cpu_time(pid)?);
+    let started = s.clock.monotonic_time();
+    let cpu_before = process_cpu_time(pid)?;
     s.load.run_for(MEASUREMENT_WINDOW);
     let used_cores = (process_cpu_time(pid)? - cpu_before).as_secs_f64()
         / (s.clock.monotonic_time() - started).as_secs_f64();

@@ -32,8 +32,8 @@ pub(super) fn partition_node(s: &mut Scenario, node: usize, links: &[(LinkEnd, L
 /// Breaks the link between two nodes, in both directions and then in each one. Both nodes must
 /// still accept writes to every shard.
 pub(super) fn break_link(s: &mut Scenario, first: usize, second: usize) -> Result<u64> {
-    let (forward, backward) =
-        ((LinkEnd::Node(first), LinkEnd::Node(second)), (LinkEnd::Node(second), LinkEnd::Node(first)));
+    let forward = (LinkEnd::Node(first), LinkEnd::Node(second));
+    let backward = (LinkEnd::Node(second), LinkEnd::Node(first));
     let held_before = s.cluster.proxy.counters().held;
 
     for broken in [&[forward, backward][..], &[forward], &[backward]] {
@@ -126,7 +126,8 @@ pub(super) fn reset_peer_connections(s: &mut Scenario) -> Result<u64> {
     s.cluster.proxy.heal();
 
     let after = s.cluster.proxy.counters();
-    let (resets, cuts) = (after.resets - before.resets, after.cuts - before.cuts);
+    let resets = after.resets - before.resets;
+    let cuts = after.cuts - before.cuts;
     ensure!(resets > 0 && cuts > 0, "{resets} connections were reset, {cuts} cut in the middle");
     Ok(resets + cuts)
 }
@@ -135,7 +136,8 @@ pub(super) fn cut_client_connections(s: &mut Scenario) -> Result<u64> {
     let before = s.cluster.proxy.counters().cuts;
     for turn in 0..20 {
         // A request has about 200 bytes of headers and 1,500 bytes of body; responses are short.
-        let (from, to) = (LinkEnd::Client, LinkEnd::Node(turn % s.cluster.len()));
+        let from = LinkEnd::Client;
+        let to = LinkEnd::Node(turn % s.cluster.len());
         if s.random.once_in(4) {
             s.cluster.proxy.cut_after(to, from, s.random.below(400) as u64);
         } else {

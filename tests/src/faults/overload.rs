@@ -49,7 +49,8 @@ fn run_storm(
     s: &Scenario,
     request: impl Fn(&mut Client, u64, u64) -> Result<(u16, bool)> + Sync,
 ) -> Result<StormCounts> {
-    let (counts, should_stop) = (StormCounts::default(), AtomicBool::new(false));
+    let counts = StormCounts::default();
+    let should_stop = AtomicBool::new(false);
     let bound = s.cluster.latency_bound(REJECTION_TIMEOUT);
     let addresses: Vec<String> =
         (0..s.cluster.len()).map(|node| Ok(s.cluster.node(node)?.address.clone())).collect::<Result<_>>()?;
@@ -57,7 +58,9 @@ fn run_storm(
     let outcome = std::thread::scope(|scope| {
         let clients: Vec<_> = (0..CLIENTS)
             .map(|thread| {
-                let (counts, should_stop, request) = (&counts, &should_stop, &request);
+                let counts = &counts;
+                let should_stop = &should_stop;
+                let request = &request;
                 let address = &addresses[thread % addresses.len()];
                 scope.spawn(move || -> Result<()> {
                     let clock = SystemClock::new();
@@ -145,7 +148,8 @@ pub(super) fn run_write_storm(s: &mut Scenario) -> Result<u64> {
         Ok((response.status, response.header("retry-after").is_some()))
     })?;
 
-    let (succeeded, rejected) = (counts.succeeded.into_inner(), counts.rejected.into_inner());
+    let succeeded = counts.succeeded.into_inner();
+    let rejected = counts.rejected.into_inner();
     let regular_samples = s.load.acked_since(&before) * 14;
     let storm_samples = succeeded * SERIES * 4;
     ensure!(
@@ -170,7 +174,8 @@ pub(super) fn run_query_storm(s: &mut Scenario) -> Result<u64> {
         Ok((response.status, response.header("retry-after").is_some()))
     })?;
 
-    let (succeeded, rejected) = (counts.succeeded.into_inner(), counts.rejected.into_inner());
+    let succeeded = counts.succeeded.into_inner();
+    let rejected = counts.rejected.into_inner();
     let regular_reads = s.load.progress().reads - reads_before;
     ensure!(
         succeeded + rejected > regular_reads,
@@ -264,7 +269,8 @@ pub(super) fn run_reconnect_storm(s: &mut Scenario) -> Result<u64> {
         Ok((status, response.to_ascii_lowercase().contains("retry-after:")))
     })?;
 
-    let (succeeded, rejected) = (counts.succeeded.into_inner(), counts.rejected.into_inner());
+    let succeeded = counts.succeeded.into_inner();
+    let rejected = counts.rejected.into_inner();
     ensure!(succeeded > 0, "no client of the storm succeeded, {rejected} were rejected");
     check_nodes_survived(s)?;
     Ok(succeeded + rejected)

@@ -24,7 +24,8 @@ fn drifting_settings(s: &Scenario, node: usize) -> Result<Vec<String>> {
 /// the number of steps in which the nodes differed.
 pub(super) fn roll_out_and_revert(s: &mut Scenario) -> Result<u64> {
     let alerts = s.cluster.alerts.as_ref().context("a cluster with alerts")?;
-    let (nodes, mut steps_with_drift) = (s.cluster.len(), 0);
+    let nodes = s.cluster.len();
+    let mut steps_with_drift = 0;
     for (config, forward) in [(alerts.changed_config()?, true), (alerts.config(), false)] {
         for restarted in 0..nodes {
             s.cluster.stop(restarted)?;

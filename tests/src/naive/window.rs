@@ -45,7 +45,8 @@ pub(super) fn eval_range_function(
 /// corrected for counter resets. It is extrapolated to each end of the window that is within about
 /// one sample interval, and otherwise by half an interval.
 fn extrapolated_rate(name: &str, window: &[(i64, f64)], start: i64, end: i64) -> Option<f64> {
-    let (first, last) = (window.first()?, window.last()?);
+    let first = window.first()?;
+    let last = window.last()?;
     if window.len() < 2 {
         return None;
     }
@@ -77,7 +78,8 @@ fn extrapolated_rate(name: &str, window: &[(i64, f64)], start: i64, end: i64) ->
 
 /// Sums `values` with error compensation, which doubles the precision.
 pub(super) fn compensated_sum(values: impl Iterator<Item = f64>) -> f64 {
-    let (mut high, mut low) = (0.0f64, 0.0f64);
+    let mut high = 0.0f64;
+    let mut low = 0.0f64;
     for value in values {
         let sum = high + value;
         let rest = sum - high;
@@ -129,7 +131,8 @@ pub(super) fn quantile(q: f64, mut values: Vec<f64>) -> f64 {
 
     values.sort_by(|a, b| a.partial_cmp(b).unwrap_or_else(|| b.is_nan().cmp(&a.is_nan())));
     let rank = q * (values.len() - 1) as f64;
-    let (lower, weight) = (rank.floor() as usize, rank - rank.floor());
+    let lower = rank.floor() as usize;
+    let weight = rank - rank.floor();
     if weight == 0.0 {
         return values[lower];
     }

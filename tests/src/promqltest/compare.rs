@@ -41,7 +41,8 @@ fn histogram_matches(expected: &Histogram, actual: &ResultHistogram, with_hint: 
         }
     };
 
-    let (e, a) = (engine::histograms::compacted(expected), engine::histograms::compacted(actual));
+    let e = engine::histograms::compacted(expected);
+    let a = engine::histograms::compacted(actual);
     let all_almost_equal =
         |x: &[f64], y: &[f64]| x.len() == y.len() && x.iter().zip(y).all(|(x, y)| almost_equal(*x, *y));
     let bounds = |h: &Histogram| h.custom_values.as_deref().unwrap_or(&[]).to_vec();

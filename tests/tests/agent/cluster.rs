@@ -83,12 +83,14 @@ fn prometheus_receives_a_series_written_through_three_nodes_despite_an_outage_an
 
 #[test]
 fn drain_and_remove_wait_for_the_queue_of_a_node() -> Result<()> {
-    let (dir, sink) = (tempfile::tempdir()?, Sink::start()?);
+    let dir = tempfile::tempdir()?;
+    let sink = Sink::start()?;
     sink.respond_with(503);
     let config = write_config(dir.path(), &Stubs::start()?, &[], &format!("http://{}/write", sink.address))?;
     let flags = [config.as_str(), "--web.enable-admin-api", "--cluster.shards=2"];
     let (nodes, join) = three::start(dir.path(), &flags)?;
-    let (leaving, now) = (start_extra_node(dir.path(), &join, &flags)?, SystemClock::new().now_ms());
+    let leaving = start_extra_node(dir.path(), &join, &flags)?;
+    let now = SystemClock::new().now_ms();
     (0..5).try_for_each(|at| write_sample(&leaving, now + at))?;
 
     for step in ["drain", "remove"] {
@@ -107,7 +109,9 @@ fn drain_and_remove_wait_for_the_queue_of_a_node() -> Result<()> {
 
 #[test]
 fn scrapes_during_an_outage_of_storage_are_forwarded_at_once_and_stored_later() -> Result<()> {
-    let (dir, stubs, sink) = (tempfile::tempdir()?, Stubs::start()?, Sink::start()?);
+    let dir = tempfile::tempdir()?;
+    let stubs = Stubs::start()?;
+    let sink = Sink::start()?;
     let flags =
         ["--cluster.name=eu", "--cluster.bootstrap-expect=1", "--node.name=a", "--config.file=/dev/null"];
     let (mut store, join) = spawn(&dir.path().join("a"), &flags.map(str::to_owned))?;

@@ -43,7 +43,8 @@ scrape_configs:
 "
     );
 
-    let (file, data) = (dir.path().join("prometheus.yml"), dir.path().join("data"));
+    let file = dir.path().join("prometheus.yml");
+    let data = dir.path().join("data");
     std::fs::write(&file, config)?;
     let mut node = Node::start(&data, &[&format!("--config.file={}", file.display()), "--log.level=debug"])?;
     for failure in ["Cannot POST /w?t=xxxxx", "scrape failed", "/sd?x=xxxxx", "Cannot GET /eureka"] {

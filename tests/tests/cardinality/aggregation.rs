@@ -13,10 +13,13 @@ use crate::support::{
 /// Returns sample number `step` of a pod whose count grows by 3 per step, as a counter, a bucket
 /// and a native histogram.
 fn pod_samples(pod: u32, step: i64, start: i64) -> Vec<Series> {
-    let (pod, time, count) = (pod.to_string(), start + step * 1000, 3.0 * step as f64);
+    let pod = pod.to_string();
+    let time = start + step * 1000;
+    let count = 3.0 * step as f64;
     let new_series =
         |name, le| Series::from_labels(&[("__name__", name), ("instance", &pod), ("le", le), ("pod", &pod)]);
-    let (positive_spans, positive_buckets) = (vec![Span { offset: 0, length: 1 }], vec![count]);
+    let positive_spans = vec![Span { offset: 0, length: 1 }];
+    let positive_buckets = vec![count];
     let histogram = Histogram {
         integer: true,
         count,
@@ -41,7 +44,8 @@ fn a_total_is_exact_with_delays_retries_and_killed_nodes() -> Result<()> {
 
     for round in 1..=3 {
         let owner = find_node_with_metric(&cluster, "isobar_aggregation_late_samples_total{")?;
-        let (api, start) = (ApiClient::for_tenant(cluster.node((owner + 1) % 3)?, "a"), now_ms() - 600_000);
+        let api = ApiClient::for_tenant(cluster.node((owner + 1) % 3)?, "a");
+        let start = now_ms() - 600_000;
         for step in [2, 4, 1, 4, 5, 3, 2] {
             let pods = (round * 10..round * 10 + 10).flat_map(|pod| pod_samples(pod, step, start));
             assert_eq!(api.write(&Vec::from_iter(pods))?, "");
@@ -101,7 +105,8 @@ fn queries_see_no_gap_while_a_lagging_sender_is_aggregated() -> Result<()> {
         "isobar: {stream_aggregation: [{match: m, interval: 1s, delay: 1s, by: [job], outputs: [total]}]}";
     let node = start_node(dir.path(), config, &[])?;
     let api = ApiClient::for_tenant(&node, "");
-    let (mut sent, mut previous_total) = (0, 0.0);
+    let mut sent = 0;
+    let mut previous_total = 0.0;
 
     let revisions = || -> Result<u64> {
         let (_, metrics) = node.get("/metrics")?;
@@ -140,7 +145,8 @@ isobar:
     let node = start_node(dir.path(), config, &["--web.enable-admin-api"])?;
     let api = ApiClient::for_tenant(&node, "");
 
-    let (names, time) = (["m", "long", "recorded", "up"], now_ms());
+    let names = ["m", "long", "recorded", "up"];
+    let time = now_ms();
     for name in names {
         let series = Series::from_labels(&[("__name__", name), ("job", "shop"), ("pod", "a")]);
         let series = (0..100).fold(series, |series, hour| {

@@ -66,7 +66,8 @@ fn counts_are_exact_on_every_node_and_read_stats_survive_a_restart() -> Result<(
 
 #[test]
 fn the_metric_that_grew_comes_first_and_its_suggested_rules_are_valid() -> Result<()> {
-    let (dir, time) = (tempfile::tempdir()?, now_ms());
+    let dir = tempfile::tempdir()?;
+    let time = now_ms();
     let node = start_node(dir.path(), "", &[])?;
     let api = ApiClient::for_tenant(&node, "");
     for (time, grown) in [(time - DAY_MS, 10), (time, 200)] {

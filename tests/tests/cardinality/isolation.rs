@@ -17,7 +17,8 @@ fn alerts_json(labels: &[Value]) -> String {
 }
 
 fn silence_json(id: &str, alert_name: &str) -> String {
-    let (start, end) = (format_rfc3339(now_ms()), format_rfc3339(now_ms() + 3_600_000));
+    let start = format_rfc3339(now_ms());
+    let end = format_rfc3339(now_ms() + 3_600_000);
     let matchers = [json!({"name": "alertname", "value": alert_name, "isRegex": false})];
     json!({"id": id, "matchers": matchers, "startsAt": start, "endsAt": end, "createdBy": "a", "comment": "b"}).to_string()
 }
@@ -48,7 +49,8 @@ fn tenant_config_json(integrations: &str) -> String {
 
 #[test]
 fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover() -> Result<()> {
-    let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
+    let dir = tempfile::tempdir()?;
+    let receivers = Receivers::start()?;
     let hook = |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
     let file = dir.path().join("alertmanager.yml");
     std::fs::write(&file, alertmanager_config(&hook("operator")))?;
@@ -138,7 +140,8 @@ fn alerts_silences_and_configurations_stay_isolated_per_tenant_after_a_failover(
 
 #[test]
 fn operator_alerts_and_tenant_notification_failures_stay_with_their_owners() -> Result<()> {
-    let (dir, receivers) = (tempfile::tempdir()?, Receivers::start()?);
+    let dir = tempfile::tempdir()?;
+    let receivers = Receivers::start()?;
     let hook = |path: &str| format!("webhook_configs: [{{url: 'http://{}/{path}'}}]", receivers.address);
     let group = json!({"name": "g", "interval": "1s", "rules": [{"alert": "Rule", "expr": "m"}]});
     std::fs::write(dir.path().join("alertmanager.yml"), alertmanager_config(&hook("operator")))?;
@@ -185,9 +188,11 @@ isobar: {alertmanager_file: alertmanager.yml, tenancy: {enabled: true, limits: {
 
 #[test]
 fn receivers_of_a_tenant_do_not_reach_loopback() -> Result<()> {
-    let (dir, listener) = (tempfile::tempdir()?, std::net::TcpListener::bind("127.0.0.1:0")?);
+    let dir = tempfile::tempdir()?;
+    let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
     let node = start_node(dir.path(), "", &["--tenancy.enabled"])?;
-    let (api, port) = (ApiClient::for_tenant(&node, "a"), listener.local_addr()?.port());
+    let api = ApiClient::for_tenant(&node, "a");
+    let port = listener.local_addr()?.port();
     let integrations = format!(
         "email_configs: [{{to: a@b.c, from: a@b.c, smarthost: 'localhost:{port}'}}], webhook_configs: [
            {{url: 'http://127.0.0.1:{port}'}}, {{url: 'http://localhost:{port}'}}, {{url: 'http://[::ffff:127.0.0.1]:{port}'}},
@@ -223,7 +228,8 @@ fn stored_rules_are_limited_and_slow_ones_do_not_block_other_tenants() -> Result
     let dir = tempfile::tempdir()?;
     let config = "isobar: {tenancy: {enabled: true, limits: {max_rule_groups: 2, max_rules_per_group: 50}}}";
     let node = start_node(dir.path(), config, &["--rules.max-concurrent-evals=1"])?;
-    let (a, b) = (ApiClient::for_tenant(&node, "a"), ApiClient::for_tenant(&node, "b"));
+    let a = ApiClient::for_tenant(&node, "a");
+    let b = ApiClient::for_tenant(&node, "b");
     let store_group = |api: &ApiClient, status, name: &str, interval: &str, count: usize, expr: &str| {
         let rules =
             Value::from_iter((0..count).map(|i| json!({"record": format!("{name}{i}"), "expr": expr})));

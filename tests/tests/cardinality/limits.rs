@@ -37,7 +37,8 @@ fn a_series_flood_stays_within_the_limit_when_the_counting_leader_is_killed() ->
         "{name: g, interval: 1s, rules: [{record: beat, expr: count(steady)}]}",
     )?;
 
-    let (next_id, mut rounds) = (AtomicU32::new(0), 0);
+    let next_id = AtomicU32::new(0);
+    let mut rounds = 0;
     std::thread::scope(|scope| -> Result<()> {
         let flood = || -> Result<String> {
             let ids = std::iter::repeat_with(|| next_id.fetch_add(1000, Ordering::Relaxed))
@@ -80,7 +81,8 @@ fn a_series_flood_stays_within_the_limit_when_the_counting_leader_is_killed() ->
 fn one_target_uses_the_whole_limit_and_existing_series_lose_nothing() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = start_node(dir.path(), &config_with_limits("max_series: 100"), &[])?;
-    let (api, start) = (ApiClient::for_tenant(&node, ""), now_ms() - 10_000);
+    let api = ApiClient::for_tenant(&node, "");
+    let start = now_ms() - 10_000;
     assert!(
         api.write(&generate_series("m", 0..150, 1, start))?
             .starts_with("50 samples were not stored (50 series_limit), 100 were")
@@ -117,7 +119,8 @@ fn rejections_name_the_limit_and_the_daily_limit_survives_a_restart() -> Result<
         daily: {max_new_series_per_day: 10},
         labels: {max_label_value_length: 8},
         rate: {max_samples_per_second: 1, max_samples_burst: 1000}}}}";
-    let (first, day) = (start_node(dir.path(), config, &[])?, now_ms() / 86_400_000);
+    let first = start_node(dir.path(), config, &[])?;
+    let day = now_ms() / 86_400_000;
 
     for (tenant, expected) in [
         ("metric", "max_series_per_metric of 10 for long_name"),
@@ -136,7 +139,8 @@ fn rejections_name_the_limit_and_the_daily_limit_survives_a_restart() -> Result<
         );
     }
 
-    let (rate, samples) = (ApiClient::for_tenant(&first, "rate"), generate_series("m", 0..1000, 1, now_ms()));
+    let rate = ApiClient::for_tenant(&first, "rate");
+    let samples = generate_series("m", 0..1000, 1, now_ms());
     assert_eq!(rate.write_once(&samples)?.0, 204);
     let (status, text) = rate.write_once(&samples)?;
     assert!(status == 503 && text.contains("max_samples_per_second of 1"), "{status} {text}");

@@ -66,7 +66,8 @@ fn rules_have_a_bounded_reserve_on_every_leader() -> Result<()> {
 #[test]
 fn a_new_leader_does_not_count_rule_output_against_the_limit() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (config, flags) = (config_with_overrides("max_series: 20"), ["--cluster.shards=1"]);
+    let config = config_with_overrides("max_series: 20");
+    let flags = ["--cluster.shards=1"];
     let first = start_node(dir.path(), &config, &flags)?;
     let api = ApiClient::for_tenant(&first, "a");
     assert_eq!(api.write(&generate_series("m", 0..10, 1, now_ms()))?, "");
@@ -100,7 +101,8 @@ fn a_new_leader_does_not_count_rule_output_against_the_limit() -> Result<()> {
 fn a_down_target_keeps_its_quota_and_other_series_return_only_below_the_limit() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let node = start_node(dir.path(), &config_with_overrides("max_series: 20"), &[])?;
-    let (api, start) = (ApiClient::for_tenant(&node, "a"), now_ms() - 10_000);
+    let api = ApiClient::for_tenant(&node, "a");
+    let start = now_ms() - 10_000;
     let target_series = |instance: &str, time| {
         let new_series = |id: u32| {
             let id = id.to_string();
@@ -139,7 +141,8 @@ fn series_that_are_not_stored_use_no_quota_and_leave_no_metadata() -> Result<()>
     let config = "isobar: {retention: [{tenant: a, time: 7d}], tenancy: {enabled: true, overrides: {
         a: {max_new_series_per_day: 5}, b: {max_metadata: 3}}}}";
     let node = start_node(dir.path(), config, &["--cluster.shards=1"])?;
-    let (api, day) = (ApiClient::for_tenant(&node, "a"), now_ms() / 86_400_000);
+    let api = ApiClient::for_tenant(&node, "a");
+    let day = now_ms() / 86_400_000;
     assert_eq!(api.get_json("/api/v1/import/limits")?["data"]["retention"], "1w");
     assert!(
         api.write(&generate_series("old", 0..10, 1, now_ms() - 400 * 86_400_000))?.contains("(10 too_old)")

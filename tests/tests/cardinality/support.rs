@@ -65,7 +65,8 @@ pub(crate) fn find_node_with_metric(cluster: &Cluster, text: &str) -> Result<usi
 /// Returns one series per `request_id` in `ids`, spread over `instances` targets.
 pub(crate) fn generate_series(name: &str, ids: Range<u32>, instances: u32, time: i64) -> Vec<Series> {
     let new_series = |id: u32| {
-        let (instance, id) = ((id % instances).to_string(), id.to_string());
+        let instance = (id % instances).to_string();
+        let id = id.to_string();
         Series::from_labels(&[
             ("__name__", name),
             ("instance", &instance),

@@ -48,12 +48,14 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         return Ok(());
     }
 
-    let (dir, history) = (tempfile::tempdir()?, History::new(3));
+    let dir = tempfile::tempdir()?;
+    let history = History::new(3);
     let s3 = S3Server::spawn(&weed.unwrap_or_default(), &dir.path().join("s3"))?;
     let mut node = history.start_sealed_node(&dir.path().join("data"), &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     node.eventually(CLUSTER_TIMEOUT, "the S3 server is ready", |_| s3.create_bucket().map(Some))?;
 
-    let (config, server) = (dir.path().join("bucket.yml"), server_flag(&node));
+    let config = dir.path().join("bucket.yml");
+    let server = server_flag(&node);
     let objstore = format!("--objstore.config-file={}", config.display());
     std::fs::write(&config, s3.objstore_config("wrong"))?;
     ensure_fails_with(run_tsdb(&["backup", &server, &objstore]), "SignatureDoesNotMatch")?;
@@ -74,7 +76,8 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         };
 
         ensure!(run_tsdb(&backup)?.contains("6 day files transferred"));
-        let (first, before) = (newest_backup()?, history.query_results(&node)?);
+        let first = newest_backup()?;
+        let before = history.query_results(&node)?;
         history.delete_interval(&node, requests + 1)?;
         post_json(&node, "/api/v1/admin/tsdb/clean_tombstones", "")?;
         let after = history.query_results(&node)?;
@@ -91,7 +94,8 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
         ensure!(stopped.is_ok() && is_complete != is_held());
         s3.requests_left.store(i64::MAX, Ordering::SeqCst);
 
-        let (restored, is_new) = (tempfile::tempdir()?, newest_backup()? != first);
+        let restored = tempfile::tempdir()?;
+        let is_new = newest_backup()? != first;
         run_restore(restored.path(), &[&objstore, &location])?;
         history.check_results(
             &Node::start(restored.path(), &[NO_CONFIG])?,
@@ -118,7 +122,8 @@ fn killing_an_s3_backup_at_any_request_leaves_a_complete_backup() -> Result<()> 
 
 #[test]
 fn a_scheduled_backup_has_the_shards_of_all_nodes_with_silences_and_stored_rules() -> Result<()> {
-    let (dir, history) = (tempfile::tempdir()?, History::new(3));
+    let dir = tempfile::tempdir()?;
+    let history = History::new(3);
     let location = format!("file://{}/backups", dir.path().display());
     let configure = |backup: &str| {
         std::fs::write(
@@ -178,8 +183,10 @@ fn a_scheduled_backup_has_the_shards_of_all_nodes_with_silences_and_stored_rules
 
 #[test]
 fn a_restore_rejects_corrupt_objects_and_used_directories_and_can_be_repeated() -> Result<()> {
-    let (dir, history) = (tempfile::tempdir()?, History::new(3));
-    let (data, restored) = (dir.path().join("data"), dir.path().join("restored"));
+    let dir = tempfile::tempdir()?;
+    let history = History::new(3);
+    let data = dir.path().join("data");
+    let restored = dir.path().join("restored");
     let node = history.start_sealed_node(&data, &[NO_CONFIG, ADMIN, TWO_SHARDS])?;
     let location = format!("file://{}/backups", dir.path().display());
     run_tsdb(&["backup", &server_flag(&node), &location])?;

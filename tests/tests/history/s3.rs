@@ -55,13 +55,15 @@ impl S3Server {
         };
         let (_, _, filer, address) = (listen("master")?, listen("volume")?, listen("filer")?, listen("s3")?);
 
-        let (listener, requests_left) =
-            (TcpListener::bind("127.0.0.1:0")?, Arc::new(AtomicI64::new(i64::MAX)));
-        let (relay, upstream, left) =
-            (listener.local_addr()?.to_string(), address.clone(), Arc::clone(&requests_left));
+        let listener = TcpListener::bind("127.0.0.1:0")?;
+        let requests_left = Arc::new(AtomicI64::new(i64::MAX));
+        let relay = listener.local_addr()?.to_string();
+        let upstream = address.clone();
+        let left = Arc::clone(&requests_left);
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
-                let (upstream, left) = (upstream.clone(), Arc::clone(&left));
+                let upstream = upstream.clone();
+                let left = Arc::clone(&left);
                 std::thread::spawn(move || relay_connection(&client, &TcpStream::connect(upstream)?, &left));
             }
         });
@@ -105,7 +107,8 @@ fn relay_connection(
     client.set_nodelay(true).and_then(|()| server.set_nodelay(true))?;
     std::thread::scope(|scope| {
         scope.spawn(move || std::io::copy(&mut server, &mut client));
-        let (mut buffer, mut is_held) = (vec![0; 1 << 16], false);
+        let mut buffer = vec![0; 1 << 16];
+        let mut is_held = false;
         while let Ok(len @ 1..) = client.read(&mut buffer) {
             let is_request =
                 ["GET /", "PUT /", "DELETE /"].iter().any(|line| buffer.starts_with(line.as_bytes()));

@@ -55,9 +55,11 @@ impl History {
                     ("instance", &format!("host-{target}")),
                 ])
             };
-            let (mut counter, mut gauge, mut latency) =
-                (new_series("requests_total"), new_series("temperature"), new_series("latency"));
-            let (rows, now) = (self.days * 1440, SystemClock::new().now_ms());
+            let mut counter = new_series("requests_total");
+            let mut gauge = new_series("temperature");
+            let mut latency = new_series("latency");
+            let rows = self.days * 1440;
+            let now = SystemClock::new().now_ms();
 
             for row in 0..rows + 100 {
                 let time = if row < rows {
@@ -103,7 +105,8 @@ impl History {
 
     /// Deletes the `nth` ten-minute interval of one target's first day.
     pub(crate) fn delete_interval(&self, node: &Node, nth: i64) -> Result<()> {
-        let (start, selector) = (self.start / 1000 + nth * 600, percent_encode("{instance='host-1'}"));
+        let start = self.start / 1000 + nth * 600;
+        let selector = percent_encode("{instance='host-1'}");
         post_json(
             node,
             &format!("/api/v1/admin/tsdb/delete_series?match[]={selector}&start={start}&end={}", start + 599),

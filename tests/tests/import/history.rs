@@ -215,7 +215,8 @@ pub(crate) fn prometheus_with_blocks(binary: &str, dir: &Path, start: i64) -> Re
 
     let snapshot = prometheus.take_snapshot()?;
 
-    let (mut encodings, mut tombstones) = (BTreeSet::new(), 0);
+    let mut encodings = BTreeSet::new();
+    let mut tombstones = 0;
     for block in list_subdirectories(&snapshot)? {
         // A file without tombstones has 9 bytes.
         tombstones += usize::from(block.join("tombstones").metadata()?.len() > 9);

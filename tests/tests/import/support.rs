@@ -81,7 +81,8 @@ pub(crate) struct Prometheus {
 impl Prometheus {
     /// Starts Prometheus on `dir/data` and waits until it is ready.
     pub(crate) fn start(binary: &str, dir: &Path, config: &str, flags: &[&str]) -> Result<Self> {
-        let (address, data) = (free_address()?, dir.join("data"));
+        let address = free_address()?;
+        let data = dir.join("data");
         std::fs::create_dir_all(dir)?;
         std::fs::write(dir.join("prometheus.yml"), config)?;
 

@@ -267,8 +267,8 @@ impl Browser {
 
     /// Drags the mouse across an element, between two fractions of its width.
     pub(crate) fn drag_across(&mut self, element: &str, from: f64, to: f64) -> Result<()> {
-        let (from, to) =
-            (self.point_in_element(element, (from, 0.5))?, self.point_in_element(element, (to, 0.5))?);
+        let from = self.point_in_element(element, (from, 0.5))?;
+        let to = self.point_in_element(element, (to, 0.5))?;
         let steps = [("mouseMoved", from), ("mousePressed", from), ("mouseMoved", to), ("mouseReleased", to)];
         steps.iter().try_for_each(|(kind, at)| self.send_mouse_event(kind, *at, 0))
     }

@@ -130,7 +130,8 @@ fn pages_show_alert_routing_and_failure_reasons() -> Result<()> {
         return Ok(());
     }
 
-    let (dir, unreachable_target) = (tempfile::tempdir()?, "static_configs: [{targets: ['127.0.0.1:1']}]");
+    let dir = tempfile::tempdir()?;
+    let unreachable_target = "static_configs: [{targets: ['127.0.0.1:1']}]";
     std::fs::write(dir.path().join("rules.yml"), RULES)?;
     std::fs::write(dir.path().join("am.yml"), ROUTES)?;
     let common = format!(

@@ -21,8 +21,8 @@ fn a_frontend_shows_and_silences_the_alerts_of_all_regions() -> Result<()> {
     std::fs::write(dir.path().join("am.yml"), "route: {receiver: team}\nreceivers: [{name: team}]")?;
     let flag = write_config(dir.path(), "rule_files: [rules.yml]\nisobar: {alertmanager_file: am.yml}")?;
 
-    let (eu, us) =
-        (Node::start(&dir.path().join("eu"), &[&flag])?, Node::start(&dir.path().join("us"), &[&flag])?);
+    let eu = Node::start(&dir.path().join("eu"), &[&flag])?;
+    let us = Node::start(&dir.path().join("us"), &[&flag])?;
     let regions = [("eu", &eu), ("us", &us)]
         .map(|(name, node)| format!("{{name: {name}, endpoints: ['http://{}']}}", node.address));
     let flag =

@@ -59,7 +59,8 @@ fn external_labels_of_a_prometheus_behave_like_other_labels() -> Result<()> {
 
 #[test]
 fn stale_markers_warnings_and_tenant_headers_of_other_stores_are_handled() -> Result<()> {
-    let (dir, now) = (tempfile::tempdir()?, SystemClock::new().now_ms() / 1_000);
+    let dir = tempfile::tempdir()?;
+    let now = SystemClock::new().now_ms() / 1_000;
     let last_request = Arc::new(Mutex::new(String::new()));
     let recorded_request = Arc::clone(&last_request);
     let store = start_mock_server(move |head, body| {

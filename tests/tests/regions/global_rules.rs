@@ -52,7 +52,8 @@ impl TestFederation {
             .iter()
             .try_for_each(|(name, text)| write_file(name, text))?;
         for (index, name) in [(1, "eu"), (2, "us")] {
-            let (receiver, regions) = (&federation.receivers.address, regions(index)?.join(", "));
+            let receiver = &federation.receivers.address;
+            let regions = regions(index)?.join(", ");
             write_file(
                 &format!("{name}-am.yml"),
                 &format!(

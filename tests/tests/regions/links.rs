@@ -27,17 +27,20 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let flags = ["--config.file=/dev/null", "--storage.tsdb.retention.time=100y"];
     let start = |name: &str| Node::start(&dir.path().join(name), &flags);
-    let (reference, proxy, ms) = (start("whole")?, Proxy::new(1)?, Duration::from_millis);
+    let reference = start("whole")?;
+    let proxy = Proxy::new(1)?;
+    let ms = Duration::from_millis;
     let links = [
         LinkCondition::delayed(ms(75), ms(50)),
         LinkCondition::delayed(ms(300), ms(0)),
         LinkCondition::rate_limited(125_000),
     ];
 
-    let (mut nodes, mut regions) = (Vec::new(), Vec::new());
+    let mut nodes = Vec::new();
+    let mut regions = Vec::new();
     for (index, (name, _)) in REGIONS.into_iter().enumerate() {
-        let (node, mut region_series) =
-            (start(name)?, series_from_source(&random_series(&mut Random::new(index as u64 + 1)))?);
+        let node = start(name)?;
+        let mut region_series = series_from_source(&random_series(&mut Random::new(index as u64 + 1)))?;
         region_series.retain(|series| series.histograms.is_empty());
         write_to_node(&node, &tests::wire::compress_snappy(&encode_v1(&region_series)))?;
         // Unlike `__region__`, `__region` may be stored, and it sorts to the same position among
@@ -52,9 +55,11 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
     }
 
     let frontend = start_frontend(dir.path(), "frontend", &regions)?;
-    let (frontend_address, reference_address) = (frontend.address.as_str(), reference.address.as_str());
+    let frontend_address = frontend.address.as_str();
+    let reference_address = reference.address.as_str();
     let compare_queries = |seed: u64| -> Result<usize> {
-        let (mut queries, mut non_empty) = (QueryGenerator::new(seed, false), 0);
+        let mut queries = QueryGenerator::new(seed, false);
+        let mut non_empty = 0;
         for text in std::iter::repeat_with(|| queries.next_query()).take(12) {
             let path =
                 format!("/api/v1/query_range?start=300&end=1200&step=61&query={}", percent_encode(&text));
@@ -62,7 +67,8 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
                 let (_, body) = benches::http::Client::new(address).request("GET", &path, &[], &[])?;
                 Ok(String::from_utf8(body)?.replace("__region__", "__region"))
             };
-            let (found, expected) = (query_at(frontend_address)?, query_at(reference_address)?);
+            let found = query_at(frontend_address)?;
+            let expected = query_at(reference_address)?;
             ensure!(found == expected, "seed {seed}: {text}\n{found}\n!=\n{expected}");
             non_empty += usize::from(found.contains("values"));
         }
@@ -81,17 +87,16 @@ fn random_queries_over_bad_links_have_the_results_of_one_store() -> Result<()> {
 #[test]
 fn an_unresponsive_endpoint_is_hedged_and_an_unreachable_region_is_awaited_only_at_first() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (node, proxy) = (start_single_node(dir.path(), "store")?, Proxy::new(2)?);
+    let node = start_single_node(dir.path(), "store")?;
+    let proxy = Proxy::new(2)?;
     let other = start_single_node(dir.path(), "other")?;
     for store in [&node, &other] {
         write_to_node(store, &region_write_body(REGIONS[0], false, SystemClock::new().now_ms(), 1.0))?;
     }
 
-    let (first, second, far) = (
-        proxied_address(&proxy, 0, &node)?,
-        proxied_address(&proxy, 1, &node)?,
-        proxied_address(&proxy, 2, &other)?,
-    );
+    let first = proxied_address(&proxy, 0, &node)?;
+    let second = proxied_address(&proxy, 1, &node)?;
+    let far = proxied_address(&proxy, 2, &other)?;
     let two_endpoints =
         format!("{{name: eu, endpoints: ['http://{first}', 'http://{second}'], timeout: 1h}}");
     let mut frontend =

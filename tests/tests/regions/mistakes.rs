@@ -109,7 +109,8 @@ fn a_tenancy_mismatch_between_frontend_and_region_neither_leaks_nor_hides_data()
         Node::start(&dir.join(name), &[&format!("--config.file={}", file.display())])
     };
 
-    let (plain, shared) = (start_single_node(dir, "plain")?, start_with_tenancy("shared", "")?);
+    let plain = start_single_node(dir, "plain")?;
+    let shared = start_with_tenancy("shared", "")?;
     write_now(&plain, "orders", 1.0)?;
     write_now(&shared, "orders", 100.0)?;
 
@@ -130,7 +131,8 @@ fn a_tenancy_mismatch_between_frontend_and_region_neither_leaks_nor_hides_data()
 #[test]
 fn two_clusters_under_one_name_and_one_under_two_are_errors() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (eu, us) = (start_single_node(dir.path(), "eu")?, start_single_node(dir.path(), "us")?);
+    let eu = start_single_node(dir.path(), "eu")?;
+    let us = start_single_node(dir.path(), "us")?;
     let twice = start_frontend(
         dir.path(),
         "twice",

@@ -68,7 +68,8 @@ fn replicas_fill_each_others_gaps_and_keep_their_labels_when_one_stops() -> Resu
         let config = format!("global: {{external_labels: {{cluster: eu, prometheus_replica: {name}}}}}");
         start_configured_prometheus(&binary, &dir.path().join(name), &config)
     };
-    let (a, b) = (replica("a")?, replica("b")?);
+    let a = replica("a")?;
+    let b = replica("b")?;
 
     // From scrape 60 to 80, the two replicas miss different targets.
     let start_s = SystemClock::new().now_ms() / 1_000 - SCRAPES * 15;

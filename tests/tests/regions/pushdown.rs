@@ -48,7 +48,9 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
         return Ok(());
     };
 
-    let (dir, now, mut servers) = (tempfile::tempdir()?, SystemClock::new().now_ms() / 1_000, Vec::new());
+    let dir = tempfile::tempdir()?;
+    let now = SystemClock::new().now_ms() / 1_000;
+    let mut servers = Vec::new();
     for region in &REGIONS[..2] {
         let home = dir.path().join(region.0);
         let (process, address) = start_prometheus(&binary, &home, "--web.enable-lifecycle")?;
@@ -68,7 +70,8 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
             &[],
         )
     };
-    let (pushed, raw) = (start("kind: prometheus")?, start("kind: prometheus, pushdown: never")?);
+    let pushed = start("kind: prometheus")?;
+    let raw = start("kind: prometheus, pushdown: never")?;
 
     for query in PUSHDOWN_QUERIES {
         for times in [
@@ -76,7 +79,8 @@ fn pushdown_to_prometheus_matches_evaluation_over_raw_series() -> Result<()> {
             format!("query_range?start={}&end={}&step=12.5&lookback_delta=30s", now - 320, now + 80),
         ] {
             let path = format!("/api/v1/{times}&stats=true&query={}", percent_encode(query));
-            let (found, expected) = (pushed.get_api_data(&path)?, raw.get_api_data(&path)?);
+            let found = pushed.get_api_data(&path)?;
+            let expected = raw.get_api_data(&path)?;
             ensure!(
                 is_close(&found["result"], &expected["result"]) && found["result"][0].is_object(),
                 "{query}:\n{found}\n{expected}"
@@ -97,7 +101,8 @@ fn start_unsupported_version_relay(upstream: String) -> Result<String> {
     let relay = move |client: TcpStream| -> std::io::Result<()> {
         let mut server = TcpStream::connect(&upstream)?;
         server.set_nodelay(true)?;
-        let (mut from, mut to) = (server.try_clone()?, client.try_clone()?);
+        let mut from = server.try_clone()?;
+        let mut to = client.try_clone()?;
         std::thread::spawn(move || std::io::copy(&mut from, &mut to));
 
         let mut sent = Vec::new();
@@ -120,12 +125,11 @@ fn start_unsupported_version_relay(upstream: String) -> Result<String> {
 
 #[test]
 fn a_region_with_another_language_version_returns_raw_series() -> Result<()> {
-    let (dir, now) = (tempfile::tempdir()?, SystemClock::new().now_ms());
-    let (reference, eu, us) = (
-        start_single_node(dir.path(), "whole")?,
-        start_single_node(dir.path(), "eu")?,
-        start_single_node(dir.path(), "us")?,
-    );
+    let dir = tempfile::tempdir()?;
+    let now = SystemClock::new().now_ms();
+    let reference = start_single_node(dir.path(), "whole")?;
+    let eu = start_single_node(dir.path(), "eu")?;
+    let us = start_single_node(dir.path(), "us")?;
     for (node, region) in [(&eu, REGIONS[1]), (&us, REGIONS[2])] {
         write_to_node(node, &region_write_body(region, false, now, 0.1))?;
         write_to_node(&reference, &region_write_body(region, true, now, 0.1))?;

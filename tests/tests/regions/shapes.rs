@@ -18,11 +18,14 @@ fn write_single_series(node: &Node, name: &str, samples: &[(i64, f64)]) -> Resul
 
 #[test]
 fn replica_regions_are_merged_by_sample_and_a_region_may_be_a_federation() -> Result<()> {
-    let (dir, now) = (tempfile::tempdir()?, SystemClock::new().now_ms());
+    let dir = tempfile::tempdir()?;
+    let now = SystemClock::new().now_ms();
     let dir = dir.path();
-    let (ap, eu, us) =
-        (start_single_node(dir, "ap")?, start_single_node(dir, "eu")?, start_single_node(dir, "us")?);
-    let (replica, reference) = (start_single_node(dir, "copy")?, start_single_node(dir, "whole")?);
+    let ap = start_single_node(dir, "ap")?;
+    let eu = start_single_node(dir, "eu")?;
+    let us = start_single_node(dir, "us")?;
+    let replica = start_single_node(dir, "copy")?;
+    let reference = start_single_node(dir, "whole")?;
     for (node, region) in [&ap, &eu, &us].into_iter().zip(REGIONS) {
         write_to_node(node, &region_write_body(region, false, now, 0.1))?;
         write_to_node(&reference, &region_write_body(region, true, now, 0.1))?;
@@ -57,8 +60,8 @@ fn replica_regions_are_merged_by_sample_and_a_region_may_be_a_federation() -> Re
 
     // Without a region label, equal series in different regions are merged. Ten instances have the
     // same names in both regions.
-    let (file, both) =
-        (dir.join("flat.yml"), [region_entry("eu", &eu.address, ""), region_entry("us", &us.address, "")]);
+    let file = dir.join("flat.yml");
+    let both = [region_entry("eu", &eu.address, ""), region_entry("us", &us.address, "")];
     std::fs::write(
         &file,
         format!("isobar: {{federation: {{region_label: '', regions: [{}]}}}}", both.join(", ")),
@@ -72,8 +75,10 @@ fn replica_regions_are_merged_by_sample_and_a_region_may_be_a_federation() -> Re
 
 #[test]
 fn a_region_is_not_queried_until_it_may_have_matching_series() -> Result<()> {
-    let (dir, now) = (tempfile::tempdir()?, SystemClock::new().now_ms());
-    let (eu, us) = (start_single_node(dir.path(), "eu")?, start_single_node(dir.path(), "us")?);
+    let dir = tempfile::tempdir()?;
+    let now = SystemClock::new().now_ms();
+    let eu = start_single_node(dir.path(), "eu")?;
+    let us = start_single_node(dir.path(), "us")?;
     write_to_node(&eu, &region_write_body(REGIONS[1], false, now, 1.0))?;
     write_to_node(&us, &region_write_body(REGIONS[2], false, now, 1.0))?;
     let regions = [("eu", &eu), ("us", &us)]
@@ -112,7 +117,8 @@ fn rules_alerts_and_targets_are_merged_across_regions() -> Result<()> {
 
     let config = format!("--config.file={}", dir.join("region.yml").display());
     let start = |name: &str| Node::start(&dir.join(name), &[&config, &format!("--region={name}")]);
-    let (eu, us) = (start("eu")?, start("us")?);
+    let eu = start("eu")?;
+    let us = start("us")?;
     let regions = [
         region_entry("eu", &eu.address, ""),
         region_entry("us", &us.address, ""),

@@ -13,10 +13,8 @@ use super::{
 #[test]
 fn a_standalone_frontend_stores_nothing_and_reloads_its_regions() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (region, samples) = (
-        start_single_node(dir.path(), "eu")?,
-        region_write_body(REGIONS[1], false, SystemClock::new().now_ms(), 1.0),
-    );
+    let region = start_single_node(dir.path(), "eu")?;
+    let samples = region_write_body(REGIONS[1], false, SystemClock::new().now_ms(), 1.0);
     write_to_node(&region, &samples)?;
     let frontend = start_standalone_frontend(
         dir.path(),
@@ -50,12 +48,11 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
         Ok(node)
     };
 
-    let (eu, us) = (start("eu")?, start("us")?);
+    let eu = start("eu")?;
+    let us = start("us")?;
     let regions = [region_entry("eu", &eu.address, ""), region_entry("us", &us.address, "")];
-    let (plain, inner) = (
-        start_standalone_frontend(dir.path(), &regions, &[])?,
-        start_standalone_frontend(dir.path(), &regions, &["--tenancy.enabled"])?,
-    );
+    let plain = start_standalone_frontend(dir.path(), &regions, &[])?;
+    let inner = start_standalone_frontend(dir.path(), &regions, &["--tenancy.enabled"])?;
     let outer = start_standalone_frontend(
         dir.path(),
         &[region_entry("west", &inner.address, "kind: federation")],
@@ -119,7 +116,8 @@ fn silences_reach_the_selected_regions_and_stay_with_their_tenant() -> Result<()
 #[test]
 fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (eu, mut us) = (start_single_node(dir.path(), "eu")?, start_single_node(dir.path(), "us")?);
+    let eu = start_single_node(dir.path(), "eu")?;
+    let mut us = start_single_node(dir.path(), "us")?;
     for node in [&eu, &us] {
         ensure!(node.get("/api/v2/silences")?.0 == 200, "this waits for a lease holder");
     }
@@ -141,7 +139,8 @@ fn another_frontend_syncs_missed_silence_changes_to_a_region() -> Result<()> {
     };
 
     let connected = frontend(&us.address)?;
-    let (extended, expired) = (create(&connected)?, create(&connected)?);
+    let extended = create(&connected)?;
+    let expired = create(&connected)?;
     connected.kill()?;
 
     let cut_off = frontend(&tests::node::free_address()?)?;

@@ -19,7 +19,8 @@ use super::{Site, create_sites, wait_for_blocking_reason, write_rounds};
 fn the_secret_is_rotated_without_downtime() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let sites = create_sites(dir.path(), &["a", "b", "c"])?;
-    let (old, new) = ("the old secret of the cluster\n", "the new secret of the cluster, a longer one\n");
+    let old = "the old secret of the cluster\n";
+    let new = "the new secret of the cluster, a longer one\n";
     let secret_file = |site: &Site| dir.path().join(format!("secret-{}", site.name));
 
     let mut nodes = Vec::new();
@@ -79,7 +80,8 @@ impl CertificateAuthority {
 
         let mut flags = Vec::new();
         for (kind, text) in [("key", key.serialize_pem()), ("cert", cert), ("ca", self.1.clone())] {
-            let (file, temp_file) = (dir.join(format!("{name}-{kind}.pem")), dir.join("new"));
+            let file = dir.join(format!("{name}-{kind}.pem"));
+            let temp_file = dir.join("new");
             // Replace the file atomically, as certificate renewal tools do.
             std::fs::write(&temp_file, text)?;
             std::fs::rename(temp_file, &file)?;

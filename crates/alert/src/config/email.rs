@@ -157,7 +157,8 @@ pub(super) fn read_email(
 /// Reads a secret. Unlike elsewhere, both `key` and its `_file` variant may be set; the file takes
 /// precedence.
 fn read_credential(fields: &mut MappingReader<'_>, key: &str) -> Option<Source> {
-    let (inline, file) = (fields.read_secret(key), fields.read_path(&format!("{key}_file")));
+    let inline = fields.read_secret(key);
+    let file = fields.read_path(&format!("{key}_file"));
     if inline.is_some() && file.is_some() {
         fields.report_warning(key, format!("{key} is ignored, because {key}_file is set"));
     }
@@ -170,7 +171,8 @@ fn read_tls_config(fields: &mut MappingReader<'_>, key: &str) -> Option<Result<T
     let mut tls = fields.read_section(key, "config.plain")?;
     let mut unsupported = None;
     let [ca, cert, key] = ["ca", "cert", "key"].map(|key| {
-        let (inline, file) = (tls.read_non_empty(key), tls.read_path(&format!("{key}_file")));
+        let inline = tls.read_non_empty(key);
+        let file = tls.read_path(&format!("{key}_file"));
         if inline.is_some() && file.is_some() {
             tls.report_error(key, format!("at most one of {key}, {key}_file & {key}_ref must be configured"));
         }

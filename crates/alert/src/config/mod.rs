@@ -221,7 +221,8 @@ fn read_config(reader: &Reader, root: &Node) -> Option<Config> {
     let global = top.get("global").unwrap_or(&null_node);
     let global = services::GlobalDefaults::read(reader.mapping_reader(global, "config.plain"));
 
-    let (mut receivers, mut receiver_names) = (BTreeMap::new(), Vec::new());
+    let mut receivers = BTreeMap::new();
+    let mut receiver_names = Vec::new();
     for item in named_items(&mut top, "receivers") {
         let receiver = Receiver::read(top.nested_reader(item, "config.plain"), &global);
         if receivers.contains_key(&receiver.name) {
@@ -477,7 +478,8 @@ fn read_group_timers(fields: &mut MappingReader<'_>, inherited: GroupTimers) -> 
         }
         value.filter(|ms| *ms > 0)
     };
-    let (interval, repeat) = (read_positive("group_interval"), read_positive("repeat_interval"));
+    let interval = read_positive("group_interval");
+    let repeat = read_positive("repeat_interval");
     GroupTimers {
         wait: fields.read_duration("group_wait").unwrap_or(inherited.wait),
         interval: interval.unwrap_or(inherited.interval),

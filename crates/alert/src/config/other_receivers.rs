@@ -67,8 +67,8 @@ pub(super) fn read_pushover(
     let token = fields.read_secret_source("token", "token_file");
     let token = require_value(fields, "token", token, "one of token or token_file must be configured");
 
-    let (html, monospace) =
-        (fields.read_bool("html").unwrap_or(false), fields.read_bool("monospace").unwrap_or(false));
+    let html = fields.read_bool("html").unwrap_or(false);
+    let monospace = fields.read_bool("monospace").unwrap_or(false);
     if html && monospace {
         fields.report_error("monospace", "at most one of monospace & html must be configured");
     }
@@ -394,8 +394,8 @@ pub(super) fn read_mattermost(
     });
     let priority = fields.read_section("priority", "config.plain").map(|mut priority| {
         let text = priority.read_template("priority").unwrap_or_default();
-        let (ack, persistent) =
-            (priority.read_bool("requested_ack"), priority.read_bool("persistent_notifications"));
+        let ack = priority.read_bool("requested_ack");
+        let persistent = priority.read_bool("persistent_notifications");
         priority.report_unknown_keys();
         (text, ack == Some(true), persistent == Some(true))
     });

@@ -39,7 +39,9 @@ impl Reply {
     /// Reads one reply. Like Go, accepts bare line feeds, and lines without a code inside a
     /// multiline reply.
     async fn read(reader: impl AsyncBufRead + Unpin) -> Result<Self, SmtpError> {
-        let (mut reader, mut first_code, mut lines) = (reader.take(MAX_REPLY_BYTES), None, Vec::new());
+        let mut reader = reader.take(MAX_REPLY_BYTES);
+        let mut first_code = None;
+        let mut lines = Vec::new();
         loop {
             let mut line = Vec::new();
             reader.read_until(b'\n', &mut line).await?;

@@ -56,7 +56,9 @@ impl MockRelay {
         greeting: &str,
         received: &mut Vec<String>,
     ) -> Option<S> {
-        let (mut stream, mut reply, mut in_data) = (BufReader::new(stream), greeting, false);
+        let mut stream = BufReader::new(stream);
+        let mut reply = greeting;
+        let mut in_data = false;
         while reply != CLOSE {
             stream.write_all(reply.as_bytes()).await.ok()?;
             stream.flush().await.ok()?;
@@ -75,7 +77,8 @@ impl MockRelay {
     }
 
     async fn serve_one_connection(self, listener: TcpListener, received: &mut Vec<String>) -> Option<()> {
-        let (mut stream, mut greeting) = (listener.accept().await.unwrap().0, "220 mock\r\n");
+        let mut stream = listener.accept().await.unwrap().0;
+        let mut greeting = "220 mock\r\n";
         if !self.is_implicit {
             stream = self.serve_commands(stream, std::mem::take(&mut greeting), received).await?;
         }
@@ -259,7 +262,8 @@ fn tls_relay(
     versions: &[&'static SupportedProtocolVersion],
     client_roots: Option<RootCertStore>,
 ) -> (MockRelay, String) {
-    let (key, provider) = (KeyPair::generate().unwrap(), Arc::new(aws_lc_rs::default_provider()));
+    let key = KeyPair::generate().unwrap();
+    let provider = Arc::new(aws_lc_rs::default_provider());
     let certificate = certificate_params(name, true).self_signed(&key).unwrap();
     let client_verifier = client_roots.map_or_else(WebPkiClientVerifier::no_client_auth, |roots| {
         WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build().unwrap()

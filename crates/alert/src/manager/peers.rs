@@ -47,8 +47,8 @@ impl Alerting {
         owner: TenantId,
         known_version: String,
     ) -> Result<PeerResponse, Failure> {
-        let (names, is_operator) =
-            (self.with_global_alerts(|global| global.names.clone()), self.tenant.is_none());
+        let names = self.with_global_alerts(|global| global.names.clone());
+        let is_operator = self.tenant.is_none();
         if names.is_empty() || self.tenant.as_ref().is_some_and(|tenant| *tenant != owner) {
             return Ok(PeerResponse::default());
         }

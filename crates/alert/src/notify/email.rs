@@ -46,7 +46,8 @@ pub(super) fn build_email(email: &Email, context: &MessageContext<'_>) -> Result
         Ok(list.into_iter().map(to_mailbox).collect())
     };
 
-    let (from, to) = (render_addresses("from")?, render_addresses("to")?);
+    let from = render_addresses("from")?;
+    let to = render_addresses("to")?;
     let [from] = from.as_slice() else {
         return Err(format!("must be exactly one 'from' address (got: {})", from.len()));
     };

@@ -39,7 +39,8 @@ pub(super) fn build_exchange(jira: &Jira, context: &MessageContext<'_>) -> Resul
     };
     let render_field = |key: &str| render(key, jira.texts.get(key));
     let api_url = jira.url.trim_end_matches('/').to_owned();
-    let (project, label) = (render_field("project")?, format!("ALERT{{{}}}", context.group_key_hash));
+    let project = render_field("project")?;
+    let label = format!("ALERT{{{}}}", context.group_key_hash);
     let is_firing = context.data.status() == "firing";
 
     let mut jql = String::new();
@@ -54,7 +55,8 @@ pub(super) fn build_exchange(jira: &Jira, context: &MessageContext<'_>) -> Resul
     } else {
         jql.push_str("statusCategory != Done and ");
     }
-    let (project_quoted, label_quoted) = (golang::quote(&project), golang::quote(&label));
+    let project_quoted = golang::quote(&project);
+    let label_quoted = golang::quote(&label);
     jql.push_str(&format!(
         "project={project_quoted} and labels={label_quoted} order by status ASC,resolutiondate DESC"
     ));
@@ -171,8 +173,8 @@ impl JiraExchange {
                     return Ok(self.is_firing.then(|| self.create.clone()));
                 };
 
-                let (key, status) =
-                    (text(&issue, &["key"]), text(&issue, &["fields", "status", "statusCategory", "key"]));
+                let key = text(&issue, &["key"]);
+                let status = text(&issue, &["fields", "status", "statusCategory", "key"]);
                 let transition = match (self.is_firing, status == "done") {
                     (true, true) => self.transitions.0.clone(),
                     (false, false) => self.transitions.1.clone(),

@@ -30,7 +30,8 @@ pub(super) fn build_requests(
     if context.data.status() == "resolved" {
         requests.push(context.post_json(alias_url("close"), &json_object([("source", source.into())]))?);
     } else {
-        let (message, description) = (render_field("message", 130)?, render_field("description", 15_000)?);
+        let message = render_field("message", 130)?;
+        let description = render_field("description", 15_000)?;
         let priority = render_field("priority", 10)?;
         let priority = if ["P1", "P2", "P3", "P4", "P5"].contains(&priority.as_str()) {
             priority
@@ -103,7 +104,9 @@ fn render_responders(
     let mut responders = Vec::new();
     for responder in &opsgenie.responders {
         let text = |key: &str| render(responder.get(key));
-        let (id, name, username) = (text("id")?, text("name")?, text("username")?);
+        let id = text("id")?;
+        let name = text("name")?;
+        let username = text("username")?;
         let kind = text("type")?.to_lowercase();
         // A responder can render as empty if it depends on labels that the alerts lack.
         if id.is_empty() && name.is_empty() && username.is_empty() {

@@ -28,7 +28,9 @@ fn run_exchange(
     service: impl Fn(&Request) -> ServiceResponse,
 ) -> (RetryDecision, Vec<String>) {
     let (kind, message) = build_for_receiver(receiver, alerts);
-    let (mut message, mut response, mut requests) = (message.unwrap(), None, Vec::new());
+    let mut message = message.unwrap();
+    let mut response = None;
+    let mut requests = Vec::new();
     loop {
         let request = match message.next_request(response.as_ref()) {
             Ok(Some(request)) => request,
@@ -255,7 +257,8 @@ fn jira_creates_resolves_and_reopens_one_issue_per_group() {
         }
     };
 
-    let (firing, resolved) = ([test_alert("a", i64::MAX)], [test_alert("a", NOW - 1)]);
+    let firing = [test_alert("a", i64::MAX)];
+    let resolved = [test_alert("a", NOW - 1)];
     let (decision, requests) = run_exchange(receiver, &firing, service(r#"{"issues":[]}"#));
     assert_eq!((decision, requests.len()), (RetryDecision::Done, 2));
     assert!(

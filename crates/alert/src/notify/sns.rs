@@ -16,7 +16,8 @@ pub(super) fn build_request(sns: &Sns, context: &MessageContext<'_>) -> Result<R
             .render_text(sns.texts.get(key))
             .map_err(|error| format!("execute '{key}' template: {error}"))
     };
-    let (topic, phone) = (render_field("topic_arn")?, render_field("phone_number")?);
+    let topic = render_field("topic_arn")?;
+    let phone = render_field("phone_number")?;
     let full_message = render_field("message")?;
     // Alertmanager truncates at the same byte limit, even within a character.
     let limit = if phone.is_empty() { MAX_MESSAGE_BYTES } else { MAX_SMS_BYTES };

@@ -12,7 +12,8 @@ pub(super) fn build_request(teams: &Teams, context: &MessageContext<'_>) -> Resu
     let render_field = |key: &str| {
         context.renderer.render_text(teams.texts.get(key)).map_err(|error| format!("{key}: {error}"))
     };
-    let (title, mut text) = (truncate_chars(&render_field("title")?, 1000), render_field("text")?);
+    let title = truncate_chars(&render_field("title")?, 1000);
+    let mut text = render_field("text")?;
     let color = if context.data.status() == "firing" { "Attention" } else { "Good" };
     let url = teams.url.load().map_err(|error| format!("read webhook_url_file: {error}"))?;
 

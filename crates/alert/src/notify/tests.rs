@@ -281,7 +281,8 @@ fn pagerduty_accepts_every_event() {
 
 #[test]
 fn template_errors_fail_the_same_notifications_as_in_alertmanager() {
-    let (firing, resolved) = ([test_alert("a", i64::MAX)], [test_alert("a", NOW - 1)]);
+    let firing = [test_alert("a", i64::MAX)];
+    let resolved = [test_alert("a", NOW - 1)];
     let pagerduty = "pagerduty_configs: [{service_key: k, client: '{{ nope }}'}]";
     assert!(build_for_receiver(pagerduty, &firing).1.unwrap_err().contains("\"nope\" not defined"));
     assert_eq!(build_single_request(pagerduty, &resolved).2["event_type"], "resolve");

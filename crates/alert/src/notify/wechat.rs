@@ -48,7 +48,8 @@ pub(super) fn build_exchange(
 
     let secret = render(&wechat.secret.load().map_err(|error| format!("api_secret_file: {error}"))?)?;
     let api_url = wechat.url.trim_end_matches('/');
-    let (corp, secret) = (golang::query_escape(&render(&wechat.corp_id)?), golang::query_escape(&secret));
+    let corp = golang::query_escape(&render(&wechat.corp_id)?);
+    let secret = golang::query_escape(&secret);
     let token_request =
         context.empty_request(format!("{api_url}/gettoken?corpid={corp}&corpsecret={secret}"));
     Ok(WechatExchange {

@@ -115,7 +115,8 @@ impl State {
                 && !notified.contains(fingerprint)
         };
 
-        let (mut fingerprints, mut postponed) = (BTreeSet::new(), Vec::new());
+        let mut fingerprints = BTreeSet::new();
+        let mut postponed = Vec::new();
         due.retain(|id| {
             let alerts = self.groups.get(id).into_iter().flat_map(|group| &group.alerts);
             let (held, others): (Vec<_>, Vec<_>) =
@@ -245,7 +246,8 @@ impl State {
         let repeat = self.repeat_interval(due, integration, &firing);
         let fingerprints =
             |alerts: &[&Alert]| alerts.iter().map(|alert| alert.fingerprint()).collect::<BTreeSet<u64>>();
-        let (firing, resolved) = (fingerprints(&firing), fingerprints(&resolved));
+        let firing = fingerprints(&firing);
+        let resolved = fingerprints(&resolved);
         let Some(reason) =
             notify_reason(last_entry, &firing, &resolved, integration.send_resolved, repeat, now)
         else {

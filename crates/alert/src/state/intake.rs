@@ -43,7 +43,8 @@ impl State {
     /// Inserts new alerts and merges updates of existing ones. Returns the alerts that were
     /// dropped.
     pub fn insert_alerts(&mut self, config: &Config, alerts: Vec<Alert>, now: i64) -> Overflow {
-        let (mut overflow, mut usage) = (Overflow::default(), None);
+        let mut overflow = Overflow::default();
+        let mut usage = None;
         let mut firing_counts = HashMap::new();
         for alert in alerts {
             let mut alert = alert.with_truncated_annotations();
@@ -116,7 +117,8 @@ impl State {
 
     fn table_usage(&self, now: i64) -> TableUsage {
         let notified = self.notified_as_firing();
-        let (mut resolved, mut by_tenant) = (Vec::new(), HashMap::<&str, usize>::new());
+        let mut resolved = Vec::new();
+        let mut by_tenant = HashMap::<&str, usize>::new();
         for (fingerprint, alert) in &*self.alerts {
             match alert.is_resolved(now) {
                 // Alerts whose resolution has yet to be notified are evicted last.

@@ -107,8 +107,12 @@ impl State {
     /// Decodes the state from persisted records. Skips unreadable records and returns an error for
     /// each.
     pub fn from_records(records: impl IntoIterator<Item = (Vec<u8>, Vec<u8>)>) -> (Self, Vec<String>) {
-        let (mut alerts, mut silences, mut journal) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        let (mut log, mut intents, mut timers) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut alerts = BTreeMap::new();
+        let mut silences = BTreeMap::new();
+        let mut journal = BTreeMap::new();
+        let mut log = BTreeMap::new();
+        let mut intents = BTreeMap::new();
+        let mut timers = BTreeMap::new();
         let mut findings = BTreeMap::new();
         let mut errors = Vec::new();
 

@@ -201,7 +201,8 @@ fn persist_and_restore(harness: &mut Harness, records: &mut BTreeMap<Vec<u8>, Ve
 
 #[test]
 fn the_whole_state_is_persisted() {
-    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
+    let mut harness = new_harness();
+    let mut records = BTreeMap::new();
     harness.fire_alerts(0, &["alertname=A i=1", "alertname=A i=2", "alertname=B severity=critical ü=\"\n"]);
     assert_eq!(harness.flush_at(1).len(), 2);
     let restored = persist_and_restore(&mut harness, &mut records);
@@ -242,7 +243,8 @@ fn the_whole_state_is_persisted() {
 
 #[test]
 fn a_takeover_neither_repeats_nor_loses_notifications() {
-    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
+    let mut harness = new_harness();
+    let mut records = BTreeMap::new();
     harness
         .fire_alerts(0, &["alertname=A severity=critical", "alertname=B severity=critical", "alertname=C"]);
     harness.flush_at(1);
@@ -269,7 +271,8 @@ fn a_takeover_neither_repeats_nor_loses_notifications() {
 
 #[test]
 fn alerts_survive_a_period_without_a_lease_holder() {
-    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
+    let mut harness = new_harness();
+    let mut records = BTreeMap::new();
     let alerts = vec![
         // Renewed every minute, valid for four.
         Alert { updated_at: START + 10 * MINUTE, ..test_alert("alertname=A severity=critical", 0, 14) },
@@ -481,7 +484,8 @@ impl Harness {
     /// Expires alerts at `minute`, given a quorum since the minute `quorum_since`. Returns the
     /// names of the alerts that still fire.
     fn firing_after_expiry(&mut self, minute: i64, quorum_since: Option<i64>) -> String {
-        let (now, mut quorum) = (START + minute * MINUTE, QuorumSpan::default());
+        let now = START + minute * MINUTE;
+        let mut quorum = QuorumSpan::default();
         for timestamp in
             quorum_since.into_iter().flat_map(|since| (START + since * MINUTE..=now).step_by(1000))
         {
@@ -496,7 +500,8 @@ impl Harness {
 
 #[test]
 fn alerts_of_rules_expire_only_while_rules_can_be_evaluated() {
-    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
+    let mut harness = new_harness();
+    let mut records = BTreeMap::new();
     let alerts =
         vec![resent_alert("Rule", Expiry::Held, 0, 4), resent_alert("Posted", Expiry::Unknown, 0, 4)];
     harness.state.insert_alerts(&harness.config, alerts, START);
@@ -527,7 +532,8 @@ fn a_rule_resolves_its_held_alert_at_once() {
 
 #[test]
 fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
-    let (mut harness, mut records) = (new_harness(), BTreeMap::new());
+    let mut harness = new_harness();
+    let mut records = BTreeMap::new();
     let mut writes = Vec::new();
     for minute in 0..100 {
         let mut alerts = vec![
@@ -573,7 +579,8 @@ fn resends_are_not_persisted_but_alerts_survive_a_takeover() {
 #[test]
 fn records_without_an_expiry_field_expire_by_ends_at() {
     let record = |name: &str, updated_at: i64, ends_at: i64| {
-        let (updated_at, ends_at) = (START + updated_at * MINUTE, START + ends_at * MINUTE);
+        let updated_at = START + updated_at * MINUTE;
+        let ends_at = START + ends_at * MINUTE;
         let text = format!(
             r#"{{"labels":{{"alertname":"{name}"}},"annotations":{{}},"starts_at":1,"ends_at":{ends_at},"updated_at":{updated_at},"timeout":false,"generator_url":""}}"#
         );

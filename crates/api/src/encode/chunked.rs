@@ -306,7 +306,8 @@ mod tests {
 
     fn encode_in_chunks(value: Value, target: usize) -> (String, usize) {
         let mut encoder = ResultEncoder::new(value, None, &["w".into()], &[]);
-        let (mut whole, mut chunk_count) = (String::new(), 0);
+        let mut whole = String::new();
+        let mut chunk_count = 0;
         loop {
             let mut chunk = String::new();
             let done = encoder.fill_chunk(&mut chunk, target);

@@ -29,7 +29,8 @@ pub(crate) async fn delete_series(State(state): SharedState, params: Params) -> 
     }
 
     let mut sets = parse_selectors(&state, &params)?;
-    let (tenant, regions) = (params.tenant(), state.federation.regions());
+    let tenant = params.tenant();
+    let regions = state.federation.regions();
     if sets.iter().flatten().any(|matcher| matcher.name() == REGION_LABEL) {
         if state.federation.local_region() == LocalRegion::Unknown {
             // Probing the regions reveals which of them is this cluster.

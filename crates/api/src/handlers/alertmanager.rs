@@ -280,8 +280,8 @@ impl AlertFilter {
     }
 
     fn allows_state(&self, status: &AlertStatus) -> bool {
-        let (silenced, inhibited) =
-            (!status.suppressed.silenced_by.is_empty(), !status.suppressed.inhibited_by.is_empty());
+        let silenced = !status.suppressed.silenced_by.is_empty();
+        let inhibited = !status.suppressed.inhibited_by.is_empty();
         (self.active || silenced || inhibited)
             && (self.silenced || !silenced)
             && (self.inhibited || !inhibited)

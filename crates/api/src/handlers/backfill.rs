@@ -40,7 +40,8 @@ impl BackfillReport {
 /// Backfills the recording rules in the parameter `rules` or `global_rules`, the text of a rule
 /// file, from `start` to `end`. `interval` applies to groups that set none.
 pub(crate) async fn backfill_rules(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
-    let (start, end) = (params.required_time("start")?, params.required_time("end")?);
+    let start = params.required_time("start")?;
+    let end = params.required_time("end")?;
     if end < start {
         return Err(ApiError::invalid_parameter("end", "end timestamp must not be before start time"));
     }

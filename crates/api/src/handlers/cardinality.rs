@@ -124,7 +124,8 @@ fn series_count_request(
     params: &Params,
     range: TimeRange,
 ) -> Result<CardinalityRequest, ApiError> {
-    let (tenant, matchers) = (params.tenant(), parse_selector_param(state, params)?);
+    let tenant = params.tenant();
+    let matchers = parse_selector_param(state, params)?;
     Ok(CardinalityRequest {
         tenant,
         matchers,

@@ -221,7 +221,8 @@ pub(crate) async fn recover_cluster(State(state): SharedState, params: Params) -
 /// `POST cluster/move?shard=N&from=NAME&to=NAME`.
 pub(crate) async fn move_replica(State(state): SharedState, params: Params) -> Result<Response, ApiError> {
     require_admin_api(state.settings.admin)?;
-    let (from, to) = (params.get("from").to_owned(), params.get("to").to_owned());
+    let from = params.get("from").to_owned();
+    let to = params.get("to").to_owned();
     state.cluster.start_replica_move(parse_shard_param(&params)?, from, to).await?;
     Ok(success_response(|out| out.push_str("{}")))
 }

@@ -96,7 +96,8 @@ async fn load_catalog(state: &ApiState) -> Result<(Catalog, Vec<String>), Failur
         .extend(BUILT_IN.map(|text| DashboardFile { source: BUILT_IN_SOURCE.into(), text: Ok(text.into()) }));
 
     let parse = move || {
-        let (mut catalog, mut warnings) = (Catalog::new(), Vec::new());
+        let mut catalog = Catalog::new();
+        let mut warnings = Vec::new();
         for file in files {
             let added = file.parse_summary().and_then(|summary| {
                 let uid = summary.uid.clone().unwrap_or_default();

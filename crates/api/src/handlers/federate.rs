@@ -55,7 +55,8 @@ async fn federate_response(
         selections.push(RawSelection { matchers, range });
     }
 
-    let (mut series, options) = (FederatedSeries::new(), parse_query_options(params)?);
+    let mut series = FederatedSeries::new();
+    let options = parse_query_options(params)?;
     if !selections.is_empty() {
         series =
             state.frontend.select_raw("federate", selections, &options, series, record_latest_sample).await?;

@@ -106,7 +106,8 @@ pub(crate) async fn list_ha_pairs(State(state): SharedState, request: Request) -
         None => (false, Vec::new()),
     };
 
-    let (mut pairs, mut warnings) = (BTreeMap::<_, MergedPair>::new(), Vec::new());
+    let mut pairs = BTreeMap::<_, MergedPair>::new();
+    let mut warnings = Vec::new();
     for (node, exported) in nodes {
         let decode =
             |bytes: Vec<u8>| serde_json::from_slice::<Vec<ShardView>>(&bytes).map_err(|e| e.to_string());

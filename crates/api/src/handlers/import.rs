@@ -81,7 +81,8 @@ async fn get_import_limits(State(state): SharedState, params: Params) -> Respons
         json!({"matchers": matchers.iter().map(matcher).collect::<Value>(), "oldestTimestamp": finite(*floor)})
     });
 
-    let (mut retention, mut oldest) = (info.retention.clone(), info.retention_floor);
+    let mut retention = info.retention.clone();
+    let mut oldest = info.retention_floor;
     if let Some((_, time_ms)) = info.tenant_retentions.iter().find(|(owner, _)| *owner == tenant) {
         // Rules that precede the tenant's catch-all rule may keep some series longer; those after
         // it never apply.
@@ -277,7 +278,8 @@ fn split_into_time_slices(series: &[Series]) -> Vec<TimeRange> {
         series.iter().map(|imported| imported.data.timestamps.len()).sum::<usize>().div_ceil(SLICE_SAMPLES)
             as i128;
     // Decoding has checked that every timestamp is above its range's `after`.
-    let (after, length) = (i128::from(*first) - 1, i128::from(*last) - i128::from(*first) + 1);
+    let after = i128::from(*first) - 1;
+    let length = i128::from(*last) - i128::from(*first) + 1;
     let bound = |slice: i128| (after + length * slice / count) as i64;
     (0..count).map(|slice| TimeRange { after: bound(slice), until: bound(slice + 1) }).collect()
 }

@@ -43,8 +43,8 @@ pub(crate) async fn receive_metrics(State(state): SharedState, request: Request)
     };
 
     let export = async {
-        let (is_gzip, tenant) =
-            (is_gzip(&parts.headers, &header::CONTENT_ENCODING)?, request_tenant(&parts, &state)?);
+        let is_gzip = is_gzip(&parts.headers, &header::CONTENT_ENCODING)?;
+        let tenant = request_tenant(&parts, &state)?;
         let body = read_write_request(body, &state.settings).await?;
         store_message(&sender, tenant, Message { body, is_gzip, encoding }).await
     };
@@ -112,7 +112,9 @@ async fn store_message(sender: &Sender<'_>, tenant: TenantId, message: Message) 
     let limits = state.settings.write_limits;
     let context = Context { tenant, now_ms: state.clock.now_ms(), limits };
     let decode = async |max_bytes: usize| {
-        let (message, context, settings) = (message.clone(), context.clone(), (state.otlp_settings)());
+        let message = message.clone();
+        let context = context.clone();
+        let settings = (state.otlp_settings)();
         let work = move || message.decompress_and_translate(max_bytes, &context, &settings);
         if max_bytes > OFFLOAD_DECODE_BYTES {
             state.write_permits.decode_on_blocking_thread(work).await

@@ -119,9 +119,11 @@ struct ReadPlan {
 
 impl ReadPlan {
     fn new(queries: Vec<ReadQuery>, external: Labels) -> Self {
-        let (mut selections, mut post_filters) = (Vec::new(), Vec::new());
+        let mut selections = Vec::new();
+        let mut post_filters = Vec::new();
         for ReadQuery { range, matchers } in queries {
-            let (mut stored, mut post_filter) = (Vec::new(), Vec::new());
+            let mut stored = Vec::new();
+            let mut post_filter = Vec::new();
             for matcher in matchers {
                 match external.get(matcher.name()) {
                     None => stored.push(matcher),

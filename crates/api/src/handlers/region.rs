@@ -69,7 +69,8 @@ pub(crate) fn frontend_for_region_request<'s>(
 /// Serves a query from a multi-region frontend. The response is in a compact binary format; errors
 /// are plain text.
 pub(crate) async fn serve_region_query(State(state): SharedState, request: Request) -> Response {
-    let (warnings, memory) = (Warnings::default(), query::ResultMemory::default());
+    let warnings = Warnings::default();
+    let memory = query::ResultMemory::default();
     let result = async {
         let (parts, body) = request.into_parts();
         let tenant = request_tenant(&parts, &state)?;
@@ -127,7 +128,8 @@ pub(crate) async fn get_alerting_state(
 
 /// Probes the endpoints of every region and returns their status.
 pub(crate) async fn get_region_status(State(state): SharedState, params: Params) -> Response {
-    let (regions, tenant) = (state.federation.regions(), params.tenant());
+    let regions = state.federation.regions();
+    let tenant = params.tenant();
     let lookback_ms = state.frontend.config().lookback_ms;
     let inspections = regions.iter().map(|region| async {
         // Inspect first, because the inspection can reveal that the endpoints are not replicas of

@@ -225,7 +225,8 @@ impl Sender<'_> {
     }
 
     fn record_and_log(&self, reason: &str, samples: u64, example: &str, is_final: bool) {
-        let (cause, example) = (self.build_cause(reason), first_chars(example, MAX_EXAMPLE_CHARS));
+        let cause = self.build_cause(reason);
+        let example = first_chars(example, MAX_EXAMPLE_CHARS);
         let Some(suppressed) =
             self.state.rejections.record_rejection(&cause, samples, example, self.state.clock.now_ms())
         else {

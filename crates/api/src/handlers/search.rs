@@ -104,7 +104,8 @@ fn parse_search_request(
     let case_sensitive = parse_bool_param(params, "case_sensitive", true)?;
     let include_score = parse_bool_param(params, "include_score", false)?;
 
-    let (sort_by, direction) = (params.get("sort_by"), params.get("sort_dir"));
+    let sort_by = params.get("sort_by");
+    let direction = params.get("sort_dir");
     if !direction.is_empty() && sort_by.is_empty() {
         return Err(ApiError::bad_data("sort_dir is only valid when sort_by is set"));
     }
@@ -170,7 +171,8 @@ async fn stream_results(
     key: &'static str,
     push_extra_fields: impl Fn(&mut String, &str) + Send + 'static,
 ) -> Result<Response, ApiError> {
-    let (batch_size, include_score) = (request.batch_size, request.include_score);
+    let batch_size = request.batch_size;
+    let include_score = request.include_score;
     let (matches, has_more) = run_on_query_thread(move || rank_matches(&request, &candidates)).await?;
 
     let encode_batch = move |results: &[(String, f64)]| {

@@ -174,7 +174,8 @@ impl Drop for QueryTimer<'_> {
     fn drop(&mut self) {
         let now = self.state.clock.monotonic_time();
         let elapsed_us = now.saturating_sub(self.started).as_micros() as u64;
-        let (failures, max_samples) = (self.samples.is_none().into(), self.samples.unwrap_or(0));
+        let failures = self.samples.is_none().into();
+        let max_samples = self.samples.unwrap_or(0);
         let cost = QueryCost {
             count: 1,
             failures,

@@ -56,7 +56,8 @@ pub(crate) async fn receive_remote_write(State(state): SharedState, request: Req
 /// Records a failed request and builds its response. Nothing was stored, or with a 5xx status the
 /// outcome is unknown.
 fn reject_write(sender: &Sender<'_>, protocol: Option<WriteProtocol>, error: ApiError) -> Response {
-    let (status, reason) = (error.status(), error.reason_label());
+    let status = error.status();
+    let reason = error.reason_label();
     sender.state.metrics.write_failures.get_or_create(&ReasonLabel { reason }).inc();
     sender.record_failure(&error);
     let mut response = error.into_text_response();
@@ -83,7 +84,8 @@ async fn decode_and_store(
     let tenant = request_tenant(parts, state)?;
     let compressed = read_write_request(body, settings).await?;
 
-    let (limits, type_and_unit_labels) = (settings.write_limits, settings.type_and_unit_labels);
+    let limits = settings.write_limits;
+    let type_and_unit_labels = settings.type_and_unit_labels;
     let declared = snappy_length(&compressed).unwrap_or(0);
     if declared > limits.max_bytes as u64 {
         return Err(ApiError::write_too_large(limits));

@@ -121,7 +121,8 @@ impl Caller {
         if self.roles.as_ref().is_none_or(|roles| roles.contains(&role) || roles.contains(&Role::Admin)) {
             return Ok(());
         }
-        let (name, role) = (&self.name, role.as_str());
+        let name = &self.name;
+        let role = role.as_str();
         Err(forbidden_error(format!(
             "user {name:?} lacks the role {role} (isobar.user_roles of the web configuration)"
         )))
@@ -211,7 +212,8 @@ fn required_role(scope: AccessScope, method: &Method, path: &str) -> Option<Role
 /// Middleware that authorizes a request to an endpoint with the given `scope`, and logs changes.
 pub(crate) async fn authorize_request(scope: AccessScope, mut request: Request, next: Next) -> Response {
     let Some(caller) = request.extensions().get::<Caller>().cloned() else { return next.run(request).await };
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
     let reject = |reason: &str, message: String| {
         caller.access_log.log_rejection(&caller.name, &caller.client, &method, &path, reason);
         forbidden_error(message).into_response()
@@ -252,7 +254,9 @@ pub(crate) async fn authorize_request(scope: AccessScope, mut request: Request, 
     if response.status() != StatusCode::METHOD_NOT_ALLOWED
         && let Some(suppressed) = caller.access_log.changes.try_take_token()
     {
-        let (user, client, status) = (&caller.name, &caller.client, response.status().as_u16());
+        let user = &caller.name;
+        let client = &caller.client;
+        let status = response.status().as_u16();
         let parameters = audited.0.lock().clone();
         tracing::info!(%user, %client, %method, %path, %parameters, status, left_out = suppressed, "change requested");
     }

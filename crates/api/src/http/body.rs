@@ -80,7 +80,8 @@ pub(crate) async fn read_write_request(body: Body, settings: &Settings) -> Resul
 
 /// Builds a JSON response from `encoder`. A small one has a known length; a large one is streamed.
 pub(crate) fn stream_json(mut encoder: impl ChunkedEncoder + Send + Unpin + 'static) -> Response {
-    let (mut first, total_items) = (String::with_capacity(1 << 10), encoder.remaining_items());
+    let mut first = String::with_capacity(1 << 10);
+    let total_items = encoder.remaining_items();
     if encoder.fill_chunk(&mut first, ESTIMATE_BYTES) {
         return json_response(first);
     }

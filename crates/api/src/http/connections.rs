@@ -206,7 +206,8 @@ mod tests {
         const MIN_RATE: MinTransferRate =
             MinTransferRate { base_timeout: BASE_TIMEOUT, bytes_per_second: 1024 };
         let connections = Arc::new(Connections::default());
-        let (slow, stuck) = (connections.register_connection(), connections.register_connection());
+        let slow = connections.register_connection();
+        let stuck = connections.register_connection();
         let slow_request = slow.begin_request();
         let started = Instant::now();
 
@@ -235,11 +236,9 @@ mod tests {
     #[tokio::test]
     async fn longest_idle_connection_is_closed() {
         let connections = Arc::new(Connections::default());
-        let (busy, first, second) = (
-            connections.register_connection(),
-            connections.register_connection(),
-            connections.register_connection(),
-        );
+        let busy = connections.register_connection();
+        let first = connections.register_connection();
+        let second = connections.register_connection();
         let in_flight = busy.begin_request();
         drop(first.begin_request());
 

@@ -72,7 +72,8 @@ async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Resul
         .extensions()
         .get::<ClientCertificate>()
         .map_or("".into(), |certificate| Arc::clone(&certificate.0));
-    let (mut tenants, mut roles) = (None, None);
+    let mut tenants = None;
+    let mut roles = None;
     if web.settings().requires_credentials() {
         let authorization = request.headers().get(header::AUTHORIZATION).map(HeaderValue::as_bytes);
         match web.authenticate(authorization).await {
@@ -87,7 +88,8 @@ async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Resul
                     let user = users::basic_auth_user(authorization);
                     let reason =
                         if user.is_some() { "wrong user or password" } else { "wrong token or scheme" };
-                    let (method, path) = (request.method(), request.uri().path());
+                    let method = request.method();
+                    let path = request.uri().path();
                     guard.access_log.log_rejection(&user.unwrap_or_default(), &client, method, path, reason);
                 }
                 let headers =

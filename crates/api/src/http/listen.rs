@@ -302,7 +302,8 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         if let Some(certificate) = &certificate {
             request.extensions_mut().insert(certificate.clone());
         }
-        let (in_flight, router) = (tracked.begin_request(), router.clone());
+        let in_flight = tracked.begin_request();
+        let router = router.clone();
         async move {
             let response = linger::serve_and_drain(request, |request| router.oneshot(request)).await?;
             Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, in_flight, min_rate)))

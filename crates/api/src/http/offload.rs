@@ -101,7 +101,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_two_batches_are_produced_for_a_client_that_does_not_read() {
-        let (produced, (alive, dropped)) = (Arc::new(AtomicUsize::new(0)), std::sync::mpsc::channel::<()>());
+        let produced = Arc::new(AtomicUsize::new(0));
+        let (alive, dropped) = std::sync::mpsc::channel::<()>();
         let counted = Arc::clone(&produced);
         let mut body = offloaded_body(stream::repeat_with(move || {
             let _alive = &alive;

@@ -40,7 +40,8 @@ async fn unknown_paths_and_methods_get_a_code_and_a_message() {
 #[tokio::test]
 async fn a_dashboard_changes_silences_through_its_proxy_or_from_an_allowed_origin() {
     const SILENCE: &str = "/api/v2/silence/00000000-0000-4000-8000-000000000000";
-    let (origin, proxy) = (("origin", "http://karma.example"), ("x-forwarded-for", "192.0.2.1"));
+    let origin = ("origin", "http://karma.example");
+    let proxy = ("x-forwarded-for", "192.0.2.1");
     let json = ("content-type", "application/json");
     let server = default_server();
 

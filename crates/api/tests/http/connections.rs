@@ -190,7 +190,8 @@ async fn stalled_reader_is_disconnected_but_slow_reader_is_not() {
         stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
         stream
     };
-    let (mut unread, mut slow) = (send_request().await, send_request().await);
+    let mut unread = send_request().await;
+    let mut slow = send_request().await;
 
     // The slow client takes four times the response timeout to read everything.
     let mut buffer = vec![0; 8 << 20];
@@ -278,7 +279,8 @@ async fn unescaped_url_over_http2_is_reset_with_http_1_1_required() {
 
     // The stream is reset with HTTP_1_1_REQUIRED.
     let reset = [0, 0, 4, 3, 0, 0, 0, 0, 1, 0, 0, 0, 0x0d];
-    let (mut received, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut received = Vec::new();
+    let mut buffer = [0; 4096];
     while !received.windows(reset.len()).any(|bytes| bytes == reset) {
         let read =
             tokio::time::timeout(Duration::from_secs(20), stream.read(&mut buffer)).await.unwrap().unwrap();

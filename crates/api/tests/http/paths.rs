@@ -125,7 +125,8 @@ async fn admin_api_deletes_cleans_and_snapshots_only_when_enabled() {
 
 #[tokio::test]
 async fn doubled_and_trailing_slashes_redirect_to_the_clean_path() {
-    let (route_prefix, external_path) = ("/inner".to_owned(), "/outer".to_owned());
+    let route_prefix = "/inner".to_owned();
+    let external_path = "/outer".to_owned();
     let prefixed =
         server_with(Settings { route_prefix, external_path, ..Settings::default() }, Default::default());
     let plain = default_server();

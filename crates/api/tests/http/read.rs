@@ -136,10 +136,8 @@ async fn each_query_returns_samples_with_external_labels() {
 async fn external_labels_match_as_if_series_had_them() {
     let server = default_server();
     *server.external_labels.lock() = labels(&[("region", "eu")]);
-    let (ups, late) = (
-        ["__name__=up,instance=a:1,job=x,region=eu", "__name__=up,instance=b:1,job=x,region=eu"],
-        "__name__=late,region=own",
-    );
+    let ups = ["__name__=up,instance=a:1,job=x,region=eu", "__name__=up,instance=b:1,job=x,region=eu"];
+    let late = "__name__=late,region=own";
     let all = [late, ups[0], ups[1]];
 
     for (operator, value, expected) in [
@@ -265,7 +263,9 @@ async fn federation_returns_sorted_latest_samples_with_external_labels() {
         plain.header("content-type"),
         "text/plain; version=0.0.4; charset=utf-8; escaping=underscores"
     );
-    let (now, before, minute) = (NOW, NOW - 15_000, NOW - 60_000);
+    let now = NOW;
+    let before = NOW - 15_000;
+    let minute = NOW - 60_000;
     let expected = format!(
         "# TYPE late untyped\nlate{{region=\"own\",instance=\"\"}} 2.5 {minute}\n\
          # TYPE sizes histogram\nsizes_bucket{{instance=\"\",le=\"1\"}} 0 {before}\n\

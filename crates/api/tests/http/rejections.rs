@@ -133,9 +133,12 @@ async fn a_user_sees_the_rejections_of_their_tenants_only() {
     let basic = |user| {
         format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("{user}:secret")))
     };
-    let (alice, admin) = (basic("alice"), basic("admin"));
-    let (alice, admin) = (("authorization", &*alice), ("authorization", &*admin));
-    let (a, b) = (("x-scope-orgid", "a"), ("x-scope-orgid", "b"));
+    let alice = basic("alice");
+    let admin = basic("admin");
+    let alice = ("authorization", &*alice);
+    let admin = ("authorization", &*admin);
+    let a = ("x-scope-orgid", "a");
+    let b = ("x-scope-orgid", "b");
     for (headers, status) in [(&[alice][..], 400), (&[admin, b], 400), (&[alice, b], 403), (&[a], 401)] {
         assert_eq!(post_for_status(&server, WRITE, headers, "not snappy").await, status);
     }

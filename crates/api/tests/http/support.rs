@@ -467,7 +467,8 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
     let notifications = Arc::new(Notifications::default());
     let external: Arc<Mutex<Labels>> = Arc::default();
     let shared_external = Arc::clone(&external);
-    let (next_reload, quit) = (Arc::clone(&reloads), Arc::clone(&quits));
+    let next_reload = Arc::clone(&reloads);
+    let quit = Arc::clone(&quits);
 
     let state = ApiState {
         cardinality: None,

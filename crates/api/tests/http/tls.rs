@@ -132,7 +132,8 @@ fn tls_settings(pair: &CertifiedKey) -> TlsServerSettings {
 
 #[tokio::test]
 async fn plain_http_is_not_served_and_new_certificates_apply_immediately() {
-    let (ca, other) = (Authority::new(), Authority::new());
+    let ca = Authority::new();
+    let other = Authority::new();
     let listening = listen_with_tls(tls_settings(&ca.issue_certificate("localhost"))).await;
     let (head, protocol) = request_over_tls(&listening, &ca, None, BOTH_VERSIONS).await.unwrap();
     assert_eq!((head.as_str(), protocol.as_deref()), ("HTTP/1.1 200 OK", Some(b"http/1.1".as_slice())));
@@ -150,14 +151,13 @@ async fn plain_http_is_not_served_and_new_certificates_apply_immediately() {
 
 #[tokio::test]
 async fn client_certificates_are_checked_against_the_ca_and_allowed_names() {
-    let (ca, other) = (Authority::new(), Authority::new());
+    let ca = Authority::new();
+    let other = Authority::new();
     let base =
         TlsServerSettings { client_ca: ca.1.clone(), ..tls_settings(&ca.issue_certificate("localhost")) };
-    let (good, wrong_name, foreign) = (
-        ca.issue_certificate("client.example"),
-        ca.issue_certificate("other.example"),
-        other.issue_certificate("client.example"),
-    );
+    let good = ca.issue_certificate("client.example");
+    let wrong_name = ca.issue_certificate("other.example");
+    let foreign = other.issue_certificate("client.example");
     let clients = &[None, Some(&good), Some(&wrong_name), Some(&foreign)];
     let names = Some(vec!["client.example".to_owned()]);
 

@@ -245,7 +245,8 @@ async fn users_are_restricted_to_their_tenants() {
 
 #[tokio::test]
 async fn reload_that_removes_authentication_is_rejected_and_reported() {
-    let (server, users) = (default_server(), settings_with_alice());
+    let server = default_server();
+    let users = settings_with_alice();
     let metric = async || {
         let text = get_with_authorization(&server, "/metrics", VALID_AUTH).await.text().to_owned();
         text.lines()

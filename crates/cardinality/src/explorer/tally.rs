@@ -51,9 +51,12 @@ impl Tally {
         selection: &SelectRequest,
         options: &TallyOptions,
     ) -> Result<Self, Failure> {
-        let (mut tally, mut series_by_label, mut name_indexes) = (Self::default(), Vec::<u64>::new(), None);
+        let mut tally = Self::default();
+        let mut series_by_label = Vec::<u64>::new();
+        let mut name_indexes = None;
         let mut sizes = HashMap::<String, SizeEstimate>::new();
-        let (mut by_job, mut without_focus) = (HashMap::<String, Vec<u64>>::new(), HashSet::new());
+        let mut by_job = HashMap::<String, Vec<u64>>::new();
+        let mut without_focus = HashSet::new();
 
         let table = shard.visit_series(selection, &mut |table, row, stored_bytes| {
             let [metric, job, focus] = *name_indexes.get_or_insert_with(|| {
@@ -167,7 +170,8 @@ impl TallySum {
     }
 
     pub(super) fn finish(self) -> CardinalityReport {
-        let (mut report, count_distinct) = (self.report, |hashes| sort_and_dedup(hashes).len() as u64);
+        let mut report = self.report;
+        let count_distinct = |hashes| sort_and_dedup(hashes).len() as u64;
         report.by_value =
             self.by_value.into_iter().map(|(name, values)| (name, Vec::from_iter(values))).collect();
         report.labels = self

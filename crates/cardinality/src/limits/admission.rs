@@ -35,8 +35,8 @@ impl Limiter {
         term: u64,
         batch: &ShardBatch,
     ) -> Result<Exclusions, Failure> {
-        let (pressure, is_limited) =
-            (self.shard_memory_pressure(shard.id()), self.checks_known_series(batch));
+        let pressure = self.shard_memory_pressure(shard.id());
+        let is_limited = self.checks_known_series(batch);
         let Some(tenant) = batch.tenant.as_ref().filter(|_| is_limited || pressure.is_some()) else {
             return Ok(Exclusions::default());
         };
@@ -114,7 +114,8 @@ impl Limiter {
         rejections.positions.extend(exceeded.iter().map(|(position, ..)| *position));
 
         if let Some((_, scope, limit)) = exceeded.into_iter().next().filter(|_| rejections.reason.is_none()) {
-            let (key, name) = (scope.config_key(), scope.name());
+            let key = scope.config_key();
+            let name = scope.name();
             let separator = if name.is_empty() { "" } else { " for " };
             rejections.reason =
                 Some(format!("tenant {tenant} has reached {key} of {limit}{separator}{name}"));
@@ -177,7 +178,8 @@ impl Limiter {
         // A batch may repeat an entry, so count only distinct entries against the headroom.
         let mut ranks = HashMap::new();
         excess.retain(|position| {
-            let (entry, next) = (&batch.metadata[*position], ranks.len() as u64);
+            let entry = &batch.metadata[*position];
+            let next = ranks.len() as u64;
             *ranks.entry((&entry.family, entry.kind as u8, &entry.help, &entry.unit)).or_insert(next)
                 >= headroom
         });

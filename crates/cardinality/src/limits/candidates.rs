@@ -113,7 +113,8 @@ impl<'a> ResolvedBatch<'a> {
     /// Returns the series that the batch would create, as two lists: those with values, and those
     /// with only staleness markers.
     pub(super) fn new_series(&self) -> (Vec<Candidate>, Vec<Candidate>) {
-        let (mut with_samples, mut with_markers) = (Vec::new(), Vec::new());
+        let mut with_samples = Vec::new();
+        let mut with_markers = Vec::new();
         if self.refs.iter().all(Option::is_some) {
             return (with_samples, with_markers);
         }

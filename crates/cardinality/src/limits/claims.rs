@@ -163,7 +163,9 @@ impl Claims {
     /// Builds the claims for `series`, and returns them with the unit index of each series.
     pub(super) fn from_candidates(limits: &TenantLimits, series: &[&Candidate]) -> (Self, Vec<usize>) {
         let mut claims = Self::default();
-        let (mut scopes, mut families, mut seen) = (HashMap::new(), HashMap::new(), HashMap::new());
+        let mut scopes = HashMap::new();
+        let mut families = HashMap::new();
+        let mut seen = HashMap::new();
         let mut units = Vec::with_capacity(series.len());
 
         for candidate in series {

@@ -84,7 +84,8 @@ impl GrowthSketch {
 
         match labels.max() {
             Some((count, name, label)) if count >= name_count.max(2) => {
-                let (name, label) = (truncate_for_message(name), truncate_for_message(label));
+                let name = truncate_for_message(name);
+                let label = truncate_for_message(label);
                 Some(format!(
                     "label {label:?} of metric {name:?} has at least {count} values among recent new series"
                 ))

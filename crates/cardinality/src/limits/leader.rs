@@ -75,7 +75,8 @@ impl ShardAccount {
             (known.origins.clone(), known.empty_scrapes.clone())
         };
 
-        let (missing, inactive) = (origins.clone(), RoaringTreemap::new());
+        let missing = origins.clone();
+        let inactive = RoaringTreemap::new();
         let mut recount = Recount { shard, now_ms, now, next_ref, origins, empty_scrapes, missing, inactive };
         let mut full_reserves = HashSet::new();
         let rules_scope =
@@ -104,7 +105,8 @@ impl Limiter {
         shard: &Arc<Shard>,
         term: u64,
     ) -> Result<OwnedMutexGuard<ShardAccount>, Failure> {
-        let (limits, now) = (self.limits.load_full(), self.clock.monotonic_time());
+        let limits = self.limits.load_full();
+        let now = self.clock.monotonic_time();
         let is_due = now >= account.next_recount && !account.tenants.is_empty();
         if account.term >= term && Arc::ptr_eq(&limits, &account.limits) && !is_due {
             return Ok(account);
@@ -116,7 +118,9 @@ impl Limiter {
             *account = ShardAccount { term, saved_origins, ..ShardAccount::default() };
         }
 
-        let (shard, known, clock) = (Arc::clone(shard), Arc::clone(known), Arc::clone(&self.clock));
+        let shard = Arc::clone(shard);
+        let known = Arc::clone(known);
+        let clock = Arc::clone(&self.clock);
         let led_shard_count = self.led_shards.lock().len() as u32;
         run_blocking(move || {
             (account.limits, account.reported_to) = (limits, None);
@@ -145,7 +149,8 @@ impl Limiter {
     pub(super) async fn save_origins(&self, led: &LedShard, shard: ShardId) -> Result<(), Failure> {
         let origins = {
             let Ok(mut account) = led.account.try_lock() else { return Ok(()) };
-            let (known, now) = (led.known.lock(), self.clock.monotonic_time());
+            let known = led.known.lock();
+            let now = self.clock.monotonic_time();
             if now < account.next_save || known.origins == account.saved_origins {
                 return Ok(());
             }
@@ -230,7 +235,8 @@ impl Limiter {
             }
         }
 
-        let (ShardAccount { tenants, outage, .. }, now) = (&mut *account, self.clock.monotonic_time());
+        let ShardAccount { tenants, outage, .. } = &mut *account;
+        let now = self.clock.monotonic_time();
         let usage = tenants.entry(tenant.clone()).or_default();
         if let Some((since, error)) = outage {
             self.record_fallback(error);

@@ -206,7 +206,8 @@ mod tests {
 
     #[test]
     fn one_shard_may_use_all_headroom_and_a_new_leader_releases_unused_reservations() {
-        let (mut ledger, now) = (Ledger::default(), Duration::ZERO);
+        let mut ledger = Ledger::default();
+        let now = Duration::ZERO;
         ledger.replace_shard_counts((1, 1), Vec::new()).unwrap();
         ledger.replace_shard_counts((2, 1), shard_counts(10)).unwrap();
 

@@ -54,7 +54,8 @@ impl Limiter {
 
         let node =
             replication.name_if_clustered().map_or("the node".to_owned(), |name| format!("node {name}"));
-        let (used, limit) = (used.div_ceil(1 << 20), size::format(self.memory_limit));
+        let used = used.div_ceil(1 << 20);
+        let limit = size::format(self.memory_limit);
         let description = format!(
             "{node} uses {used}MiB of memory without queries, above its --ingest.memory-limit of {limit}"
         );
@@ -64,7 +65,8 @@ impl Limiter {
 
         let notification = encode(&Request::Memory(replication.node_id().0, description))?;
         for (node, _) in replication.member_names() {
-            let (coordinator, notification) = (replication.coordinator(), notification.clone());
+            let coordinator = replication.coordinator();
+            let notification = notification.clone();
             // Ignore failures: the notification is repeated, and a node that is down leads no
             // shards.
             tokio::spawn(async move { drop(coordinator.request_node(node, TOPIC, notification).await) });
@@ -73,7 +75,8 @@ impl Limiter {
     }
 
     pub(super) fn record_memory_pressure(&self, node: NodeId, description: String) {
-        let (now, mut by_node) = (self.clock.monotonic_time(), self.pressure.lock());
+        let now = self.clock.monotonic_time();
+        let mut by_node = self.pressure.lock();
         let ongoing =
             by_node.get(&node).filter(|pressure| now.saturating_sub(pressure.renewed_at) < PRESSURE_TTL);
         let since = ongoing.map_or(now, |pressure| pressure.since);
@@ -83,7 +86,8 @@ impl Limiter {
     /// Returns `Some` if a replica of `shard` is above its memory limit: a retryable failure during
     /// the grace period, and afterwards the reason for rejecting new series.
     pub(super) fn shard_memory_pressure(&self, shard: ShardId) -> Option<Result<String, Failure>> {
-        let (now, mut by_node) = (self.clock.monotonic_time(), self.pressure.lock());
+        let now = self.clock.monotonic_time();
+        let mut by_node = self.pressure.lock();
         by_node.retain(|_, pressure| now.saturating_sub(pressure.renewed_at) < PRESSURE_TTL);
         if by_node.is_empty() {
             return None;

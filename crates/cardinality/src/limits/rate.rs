@@ -62,9 +62,10 @@ impl Limiter {
     }
 
     async fn admit_samples(&self, batch: &WriteBatch) -> Result<(), Failure> {
-        let (table, tenant) = (self.limits.load_full(), batch.tenant.as_str());
-        let (rate, burst) =
-            (table.for_tenant(tenant).max_samples_per_second, table.for_tenant(tenant).max_samples_burst);
+        let table = self.limits.load_full();
+        let tenant = batch.tenant.as_str();
+        let rate = table.for_tenant(tenant).max_samples_per_second;
+        let burst = table.for_tenant(tenant).max_samples_burst;
         let samples = batch.samples.len() + batch.histograms.len();
         if rate == 0 || samples == 0 || batch.backfill {
             return Ok(());

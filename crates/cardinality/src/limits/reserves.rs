@@ -156,7 +156,8 @@ mod tests {
             ["ALERTS", "up", "scrape_pages_total", "ALERTS_total"]
                 .map(|name| Reserve::for_series(origin, name))
         };
-        let (rules, senders) = (Some(Reserve::Rules), Some(Reserve::Senders));
+        let rules = Some(Reserve::Rules);
+        let senders = Some(Reserve::Senders);
         assert_eq!(reserves_for(WriteOrigin::Rule), [Some(Reserve::Alerts), rules, rules, rules]);
         assert_eq!(reserves_for(WriteOrigin::Scrape), [senders, Some(Reserve::Scrapes), None, None]);
         assert_eq!(reserves_for(WriteOrigin::External), [senders, senders, None, None]);

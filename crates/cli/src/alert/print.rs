@@ -69,8 +69,8 @@ pub(super) fn write_alerts(out: &mut String, common: &CommonFlags, alerts: Value
     }
 
     for alert in &alerts {
-        let (starts, state) =
-            (common.format_date(&alert["startsAt"]), string_or_empty(&alert["status"]["state"]));
+        let starts = common.format_date(&alert["startsAt"]);
+        let state = string_or_empty(&alert["status"]["state"]);
         rows.push(match common.output {
             Output::Simple => {
                 vec![
@@ -98,10 +98,8 @@ pub(super) fn write_alerts(out: &mut String, common: &CommonFlags, alerts: Value
 /// Parses the matchers of a silence, skipping invalid ones.
 fn silence_matchers(silence: &Value) -> Vec<Matcher> {
     let parse_matcher = |parse_matcher: &Value| {
-        let (is_regex, is_equal) = (
-            parse_matcher["isRegex"].as_bool().unwrap_or(false),
-            parse_matcher["isEqual"].as_bool().unwrap_or(true),
-        );
+        let is_regex = parse_matcher["isRegex"].as_bool().unwrap_or(false);
+        let is_equal = parse_matcher["isEqual"].as_bool().unwrap_or(true);
         let op = match (is_equal, is_regex) {
             (true, false) => MatchOp::Equal,
             (false, false) => MatchOp::NotEqual,
@@ -155,9 +153,10 @@ pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silence
     }
 
     for silence in &silences {
-        let (id, matchers) = (string_or_empty(&silence["id"]), silence_matchers(silence));
-        let (author, mut comment) =
-            (string_or_empty(&silence["createdBy"]), string_or_empty(&silence["comment"]));
+        let id = string_or_empty(&silence["id"]);
+        let matchers = silence_matchers(silence);
+        let author = string_or_empty(&silence["createdBy"]);
+        let mut comment = string_or_empty(&silence["comment"]);
         if !silence["timeIntervals"].is_null() {
             // Writing into a String cannot fail.
             let _ = write!(comment, " (only {})", format_time_intervals(&silence["timeIntervals"]));
@@ -169,8 +168,8 @@ pub(super) fn write_silences(out: &mut String, common: &CommonFlags, mut silence
                 vec![id, matchers.join(" "), ends, author, comment]
             }
             _ => {
-                let (starts, updated) =
-                    (common.format_date(&silence["startsAt"]), common.format_date(&silence["updatedAt"]));
+                let starts = common.format_date(&silence["startsAt"]);
+                let updated = common.format_date(&silence["updatedAt"]);
                 vec![id, alert::matchers_text(&matchers), starts, ends, updated, author, comment]
             }
         });
@@ -201,7 +200,8 @@ pub(super) fn write_notification_log(out: &mut String, common: &CommonFlags, log
 
     let mut rows = vec![table_row(["Time", "Receiver", "Integration", "Group", "Why", "Alerts", "Outcome"])];
     for delivery in log.as_array().into_iter().flatten() {
-        let (instead, error) = (string_or_empty(&delivery["insteadOf"]), string_or_empty(&delivery["error"]));
+        let instead = string_or_empty(&delivery["insteadOf"]);
+        let error = string_or_empty(&delivery["error"]);
         let receiver = string_or_empty(&delivery["receiver"]);
         rows.push(vec![
             common.format_date(&delivery["time"]),

@@ -239,7 +239,8 @@ pub(super) async fn run(
             append_filter_params(&mut path, matchers);
             let within =
                 within.map(|text| parse_duration(&text).map_err(|error| format!("--within: {error}")));
-            let (now, within) = (now_ms(), within.transpose()?.unwrap_or(i64::MAX / 2));
+            let now = now_ms();
+            let within = within.transpose()?.unwrap_or(i64::MAX / 2);
 
             let mut found = client.get(&path).await?.as_array().cloned().unwrap_or_default();
             let matches_flag = |value: &Value, wanted: &Option<String>| {
@@ -336,7 +337,8 @@ async fn import_silences(
     let silences: Vec<Value> = serde_json::from_str(&text)
         .map_err(|error| format!("couldn't unmarshal input data, is it JSON?: {error}"))?;
 
-    let (count, mut errors) = (silences.len(), Vec::new());
+    let count = silences.len();
+    let mut errors = Vec::new();
     for mut silence in silences {
         let id = silence["id"].as_str().unwrap_or_default().to_owned();
         if force {

@@ -97,7 +97,8 @@ fn render_template(
 
     let route_labels: BTreeMap<String, String> =
         labels(&data["routeLabels"])?.iter().map(|(name, value)| (name.into(), value.into())).collect();
-    let (receiver, external_url) = (text_of(&data["receiver"]), text_of(&data["externalURL"]));
+    let receiver = text_of(&data["receiver"]);
+    let external_url = text_of(&data["externalURL"]);
     let template_data = TemplateData {
         receiver: &receiver,
         group_labels: &labels(&data["groupLabels"])?,

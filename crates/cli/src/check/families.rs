@@ -28,7 +28,8 @@ pub(super) fn parse_families(text: &[u8]) -> Result<BTreeMap<String, Family>, St
         at_line(before.split(|byte| *byte == b'\n').count(), problem)
     };
 
-    let (mut parser, mut families) = (Parser::new(text, TextFormat::Prometheus), BTreeMap::new());
+    let mut parser = Parser::new(text, TextFormat::Prometheus);
+    let mut families = BTreeMap::new();
     loop {
         match parser.next() {
             Ok(Some(entry)) => {

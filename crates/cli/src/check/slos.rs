@@ -33,7 +33,9 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
     let (enabled, warnings) = config::features::parse_feature_names(&options.enable_feature);
     warnings.iter().for_each(|warning| eprintln!("isobar: {warning}"));
 
-    let (mut defined_in, mut rules, mut is_valid) = (BTreeMap::new(), String::new(), true);
+    let mut defined_in = BTreeMap::new();
+    let mut rules = String::new();
+    let mut is_valid = true;
     for file in &options.files {
         match expand_slo_file(file, &mut defined_in, &enabled.parser) {
             Ok(groups) if options.print_rules => rules.extend(groups.iter().map(|group| group.to_yaml(0))),

@@ -40,7 +40,8 @@ fn render_regions(regions: &[Value]) -> String {
             .to_owned();
     }
 
-    let (mut rows, mut endpoints) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut endpoints = Vec::new();
     let mut warnings = String::new();
     for region in regions {
         let name = str_field(region, "name").to_owned();

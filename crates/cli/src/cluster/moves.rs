@@ -51,7 +51,8 @@ pub(super) async fn drain_node(
     wait_for_moves(server, node, pending_moves).await?;
 
     let clock = SystemClock::new();
-    let (mut previous_samples, mut last_progress) = (u64::MAX, clock.monotonic_time());
+    let mut previous_samples = u64::MAX;
+    let mut last_progress = clock.monotonic_time();
     while let Some((samples, message)) = request_drain(server, &form).await? {
         if samples < previous_samples {
             print_progress(&format!("{node}: {samples} samples left to send to remote write\n"));
@@ -212,7 +213,9 @@ async fn wait_for_moves(
     pending_moves: impl Fn(&Value) -> Vec<String>,
 ) -> Result<(), String> {
     let clock = SystemClock::new();
-    let (mut total, mut previous_count, mut last_change) = (None, usize::MAX, clock.monotonic_time());
+    let mut total = None;
+    let mut previous_count = usize::MAX;
+    let mut last_change = clock.monotonic_time();
     let mut last_note = String::new();
 
     loop {

@@ -96,7 +96,8 @@ fn member_row(member: &Value) -> Vec<String> {
 
 fn move_row(m: &Value) -> Vec<String> {
     let name_or_dash = |name: &str| if name.is_empty() { "-".to_owned() } else { name.to_owned() };
-    let (bytes, total) = (u64_field(m, "bytes"), u64_field(m, "total"));
+    let bytes = u64_field(m, "bytes");
+    let total = u64_field(m, "total");
     let transferred = if total == 0 {
         "-".to_owned()
     } else {
@@ -125,8 +126,8 @@ pub(super) fn render_status(status: &Value) -> String {
         members.iter().map(|m| (str_field(m, "node"), str_field(m, "name"))).collect();
     let name = |node: &str| names.get(node).map_or_else(|| node.to_owned(), |name| (*name).to_owned());
 
-    let (leaderless, under_replicated) =
-        (u64_field(status, "shardsWithoutLeader"), u64_field(status, "underReplicatedShards"));
+    let leaderless = u64_field(status, "shardsWithoutLeader");
+    let under_replicated = u64_field(status, "underReplicatedShards");
     let unreachable = members.iter().filter(|m| m["answers"] != true).count();
     let health =
         if leaderless == 0 && under_replicated == 0 && unreachable == 0 { "healthy" } else { "NOT HEALTHY" };
@@ -145,7 +146,8 @@ pub(super) fn render_status(status: &Value) -> String {
         .iter()
         .map(|shard| {
             let replicas = array_field(shard, "replicas").iter().map(|replica| {
-                let (state, lag) = (str_field(replica, "state"), u64_field(replica, "lag"));
+                let state = str_field(replica, "state");
+                let lag = u64_field(replica, "lag");
                 let behind = if lag > 0 { format!(" -{lag}") } else { String::new() };
                 let leaves = if replica["leaving"] == true { " leaving" } else { "" };
                 format!("{}:{state}{behind}{leaves}", name(str_field(replica, "node")))

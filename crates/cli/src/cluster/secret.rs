@@ -79,7 +79,8 @@ fn generate_credentials(cluster: &str) -> anyhow::Result<Value> {
 
     let mut ca = parameters("isobar peers", Vec::new())?;
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    let (ca, key) = (CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?, KeyPair::generate()?);
+    let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
+    let key = KeyPair::generate()?;
     let certificate = parameters("isobar node", vec![cluster.to_owned()])?.signed_by(&key, &ca)?;
 
     let mut secret = [0; 32];

@@ -87,8 +87,9 @@ impl<W: Write> Writer<W> {
                 if value.is_nan() && value.to_bits() != NORMAL_NAN.to_bits() {
                     self.nan_payloads.add(name);
                 }
-                let (seconds, ms, extra_digit) =
-                    (timestamp / 1000, timestamp % 1000, truncation_guard_digit(timestamp));
+                let seconds = timestamp / 1000;
+                let ms = timestamp % 1000;
+                let extra_digit = truncation_guard_digit(timestamp);
                 writeln!(self.out, "{series} {} {seconds}.{ms:03}{extra_digit}", format_float(value))?;
                 self.samples += 1;
             }

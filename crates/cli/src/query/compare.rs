@@ -161,7 +161,8 @@ async fn compare_servers(command: &Compare, http_config: Option<&Path>, json: bo
 
     let servers = ServerPair::connect(command, http_config).await?;
     let mut report = Report::new(json);
-    let (mut compared, mut selectors) = (BTreeSet::new(), BTreeSet::new());
+    let mut compared = BTreeSet::new();
+    let mut selectors = BTreeSet::new();
     let mut metrics = Vec::new();
 
     for input in &inputs {

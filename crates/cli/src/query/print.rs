@@ -132,10 +132,8 @@ fn format_histogram_point(pair: &Value) -> String {
     let float = |value: &Value| model::number::parse_float(str_or_empty(value)).unwrap_or(f64::NAN);
     let format_bucket = |bucket: &Value| {
         let bounds = bucket[0].as_u64().unwrap_or(0);
-        let (open, close) = (
-            if bounds == 1 || bounds == 3 { '[' } else { '(' },
-            if bounds == 0 || bounds == 3 { ']' } else { ')' },
-        );
+        let open = if bounds == 1 || bounds == 3 { '[' } else { '(' };
+        let close = if bounds == 0 || bounds == 3 { ']' } else { ')' };
         format!(
             "{open}{},{}{close}:{}",
             printable_str(&bucket[1]),

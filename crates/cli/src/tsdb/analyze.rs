@@ -63,7 +63,8 @@ pub(super) fn run(args: Vec<String>) -> ExitCode {
 async fn analyze_cardinality(command: AnalyzeCommand) -> Result<(), String> {
     let AnalyzeCommand { server, http_config, tenant, selector, label, date, sort, limit } = command;
     let headers = tenant.iter().map(|tenant| format!("X-Scope-OrgID={tenant}")).collect();
-    let (client, mut form) = (Client::new(&Server { http_config, server, headers })?, Form::default());
+    let client = Client::new(&Server { http_config, server, headers })?;
+    let mut form = Form::default();
     for (name, value) in [
         ("selector", selector),
         ("label", label.clone()),
@@ -131,7 +132,8 @@ fn render_report(data: &Value, label: Option<&str>) -> String {
     let job_header =
         Vec::from_iter(["JOB", "SERIES", "CHANGE", "SHARE"].into_iter().chain(label_column.as_deref()));
 
-    let (date, unread) = (display_value(&data["date"]), &data["unread"]);
+    let date = display_value(&data["date"]);
+    let unread = &data["unread"];
     let mut parts = vec![
         format!(
             "{} series on {date}, {} since the day before. About {} per replica on disk.\n",
@@ -145,7 +147,8 @@ fn render_report(data: &Value, label: Option<&str>) -> String {
     ];
 
     if unread["count"] != 0 && array_items(&data["metrics"]).count() > 1 {
-        let (since, share) = (display_value(&unread["since"]), share(unread, "series"));
+        let since = display_value(&unread["since"]);
+        let share = share(unread, "series");
         parts.push(format!(
             "Metrics not read since {since}: {}, with {share} of the series.\n{}",
             unread["count"],

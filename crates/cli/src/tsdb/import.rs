@@ -182,7 +182,8 @@ impl Import {
         if self.is_remote() && self.source_tenant.is_some() {
             return Err("--source.tenant selects blocks; for remote read, use --source.header".to_owned());
         }
-        let (start, end) = (self.start.unwrap_or(i64::MIN), self.end.unwrap_or(i64::MAX));
+        let start = self.start.unwrap_or(i64::MIN);
+        let end = self.end.unwrap_or(i64::MAX);
         if end < start {
             return Err("--end is before --start".to_owned());
         }

@@ -37,7 +37,8 @@ pub(super) fn load_objstore_file(
     let reader = Reader::new(path.parent().unwrap_or(Path::new("")), &|_| None);
     let mut top = Section::new(&reader, &tree, "");
 
-    let (kind, prefix) = (top.read_text_or("type", ""), top.read_text_or("prefix", ""));
+    let kind = top.read_text_or("type", "");
+    let prefix = top.read_text_or("prefix", "");
     let mut config = top.subsection("config").unwrap_or_else(|| top.empty_subsection("config"));
     let destination = match kind.to_uppercase().as_str() {
         "S3" => Destination::S3(Box::new(read_s3_config(&mut config, prefix))),

@@ -55,7 +55,8 @@ const INTEGER_FLAGS: &[&str] = &[
 pub fn normalize_prometheus_args(args: Vec<String>) -> (Vec<String>, Vec<String>) {
     let command = ServeFlags::command();
     let find_flag = |name: &str| command.get_arguments().find(|arg| arg.get_long() == Some(name));
-    let (mut kept, mut warnings): (Vec<String>, Vec<String>) = (Vec::with_capacity(args.len()), Vec::new());
+    let mut kept: Vec<String> = Vec::with_capacity(args.len());
+    let mut warnings: Vec<String> = Vec::new();
 
     let mut args = args.into_iter().peekable();
     while let Some(arg) = args.next() {

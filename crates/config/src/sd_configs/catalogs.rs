@@ -52,7 +52,8 @@ fn read_dns_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
             );
         }
 
-        let (kind, http) = (Kind::Dns(Dns { names, kind, port }), HttpConfig::default());
+        let kind = Kind::Dns(Dns { names, kind, port });
+        let http = HttpConfig::default();
         sources.push(Discovery::Refreshed(Box::new(Refreshed { kind, refresh, http })));
         item.finish()
     });
@@ -83,7 +84,8 @@ fn read_consul(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> {
         false => format!("{scheme}://{server}{slash}{prefix}"),
     };
 
-    let (username, password) = (item.read_text("username"), item.read_secret("password"));
+    let username = item.read_text("username");
+    let password = item.read_secret("password");
     if username.is_some() || password.is_some() {
         if matches!(http.auth, Auth::Basic { .. }) {
             let message = "at most one of consul SD configuration username and password and basic auth can be configured";
@@ -147,14 +149,18 @@ fn read_docker_host(item: &mut Section<'_>) -> Option<Secret> {
 }
 
 fn read_docker(item: &mut Section<'_>) -> Option<Kind> {
-    let (host, port, filters) = (read_docker_host(item), read_port(item, 80), read_filters(item));
+    let host = read_docker_host(item);
+    let port = read_port(item, 80);
+    let filters = read_filters(item);
     let host_networking_host = item.read_text_or("host_networking_host", "localhost");
     let match_first_network = item.read_bool_or("match_first_network", true);
     Some(Kind::Docker(Docker { host: host?, port, filters, host_networking_host, match_first_network }))
 }
 
 fn read_docker_swarm(item: &mut Section<'_>) -> Option<Kind> {
-    let (host, port, filters) = (read_docker_host(item), read_port(item, 80), read_filters(item));
+    let host = read_docker_host(item);
+    let port = read_port(item, 80);
+    let filters = read_filters(item);
     let roles = [("tasks", Role::Tasks), ("services", Role::Services), ("nodes", Role::Nodes)];
     let role = read_role(item, &roles, None)?;
     Some(Kind::DockerSwarm(DockerSwarm { host: host?, role, port, filters }))

@@ -32,7 +32,8 @@ fn read_aws_account(item: &mut Section<'_>) -> Account {
     account.region = item.read_text("region").unwrap_or_default();
     account.endpoint = item.read_text("endpoint").unwrap_or_default();
 
-    let (id, secret) = (item.read_secret("access_key"), item.read_secret("secret_key"));
+    let id = item.read_secret("access_key");
+    let secret = item.read_secret("secret_key");
     account.keys = id.zip(secret);
     if account.keys.is_none() {
         // As in Prometheus, `access_key` and `secret_key` have an effect only together.
@@ -178,7 +179,8 @@ fn read_openstack_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
                 item.report_problem("availability", message);
             }
 
-            let (port, all_tenants) = (read_port(&mut item, 80), item.read_flag("all_tenants"));
+            let port = read_port(&mut item, 80);
+            let all_tenants = item.read_flag("all_tenants");
             if let Some(role) = role {
                 let openstack = OpenStack { identity, role, region, port, all_tenants, availability };
                 let kind = Kind::OpenStack(openstack);

@@ -28,7 +28,8 @@ pub(super) fn read_hosting_sd(section: &mut Section<'_>, sources: &mut Vec<Disco
         use hetzner::Role::{Cloud, Robot};
         let role = read_role(item, &[("robot", Robot), ("hcloud", Cloud)], None);
         let label_selector = item.read_text("label_selector").unwrap_or_default();
-        let (port, role) = (read_port(item, 80), role?);
+        let port = read_port(item, 80);
+        let role = role?;
         Some(Kind::Hetzner(Hetzner { server: role.api_url().to_owned(), role, port, label_selector }))
     });
     read_polled_sd(section, sources, ("ionos", 60_000), |item, _| {
@@ -93,8 +94,8 @@ fn read_scaleway(item: &mut Section<'_>, http: &mut HttpConfig) -> Option<Kind> 
     read_required_text(item, "project_id", "project_id is mandatory");
     read_required_secret(item, "access_key", "access_key is mandatory");
 
-    let (secret, file) =
-        (item.read_secret("secret_key"), item.read_file_path("secret_key_file", "scaleway secret key"));
+    let secret = item.read_secret("secret_key");
+    let file = item.read_file_path("secret_key_file", "scaleway secret key");
     let secret = match (secret, file) {
         (Some(_), Some(_)) => {
             item.report_problem(

@@ -30,7 +30,8 @@ pub(super) fn read_registry_sd(section: &mut Section<'_>, sources: &mut Vec<Disc
     read_polled_sd(section, sources, ("marathon", 30_000), |item, http| read_marathon(item, http));
     read_polled_sd(section, sources, ("puppetdb", 60_000), |item, _| {
         let query = read_required_text(item, "query", "query missing");
-        let (include_parameters, port) = (item.read_flag("include_parameters"), read_port(item, 80));
+        let include_parameters = item.read_flag("include_parameters");
+        let port = read_port(item, 80);
         Some(Kind::PuppetDb(PuppetDb { url: read_server_url(item, "url")?, query, include_parameters, port }))
     });
     read_triton_sd(section, sources);
@@ -78,7 +79,8 @@ fn read_triton_sd(section: &mut Section<'_>, sources: &mut Vec<Discovery>) {
                 read_required_text(&mut item, "dns_suffix", "triton SD configuration requires a dns_suffix");
             let endpoint =
                 read_required_text(&mut item, "endpoint", "triton SD configuration requires an endpoint");
-            let (port, version) = (read_port(&mut item, 9163), item.read_number_or("version", 1));
+            let port = read_port(&mut item, 9163);
+            let version = item.read_number_or("version", 1);
 
             let kind = Kind::Triton(Triton {
                 server: format!("https://{endpoint}:{port}/v{version}"),

@@ -48,7 +48,8 @@ impl Ec2 {
             }
         }
 
-        let (mut targets, mut next_token) = (Vec::new(), String::new());
+        let mut targets = Vec::new();
+        let mut next_token = String::new();
         loop {
             let mut fields = vec![("Action", "DescribeInstances"), VERSION];
             fields.extend(filters.iter().map(|(name, value)| (name.as_str(), value.as_str())));
@@ -140,7 +141,8 @@ impl Ec2 {
 
 /// Returns the primary IPv6 addresses, indexed by device index, and all IPv6 addresses.
 fn ipv6_addresses(interfaces: &[&Value]) -> (Vec<String>, Vec<String>) {
-    let (mut primary, mut all) = (Vec::new(), Vec::new());
+    let mut primary = Vec::new();
+    let mut all = Vec::new();
     for interface in interfaces {
         for address in elements_at(interface, "/ipv6AddressesSet/item") {
             let ip = scalar_text(&address["ipv6Address"]);

@@ -20,7 +20,8 @@ pub struct Lightsail {
 impl Lightsail {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
         let session = Session::open(api, &self.account, "lightsail").await?;
-        let (mut targets, mut next_token) = (Vec::new(), String::new());
+        let mut targets = Vec::new();
+        let mut next_token = String::new();
         loop {
             let body = if next_token.is_empty() { json!({}) } else { json!({"pageToken": next_token}) };
             let target = Some("Lightsail_20161128.GetInstances");

@@ -49,7 +49,8 @@ async fn start_mock_azure(is_throttled: bool) -> Server {
             let next = format!("{}{subscription}/virtualMachines?page=2", url.lock().to_uppercase());
             format!(r#"{{"value": [{}], "nextLink": "{next}"}}"#, machine_json("a", &format!("{NIC_PATH}/a")))
         } else if path == format!("{subscription}/virtualMachines") {
-            let (gone, stopped) = (machine_json("gone", &format!("{NIC_PATH}/gone")), machine_json("stopped", &format!("{NIC_PATH}/stopped")));
+            let gone = machine_json("gone", &format!("{NIC_PATH}/gone"));
+            let stopped = machine_json("stopped", &format!("{NIC_PATH}/stopped"));
             format!(r#"{{"value": [{gone}, {stopped}]}}"#)
         } else if path == format!("{subscription}/virtualMachineScaleSets") {
             format!(r#"{{"value": [{{"id": "{COMPUTE_PATH}/virtualMachineScaleSets/set", "name": "set"}}]}}"#)

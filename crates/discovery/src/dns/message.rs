@@ -104,8 +104,10 @@ pub(crate) fn encode_query(id: u16, name: &str, kind: RecordType, is_udp: bool) 
 /// Decodes the response to `query`. Returns `None` if `bytes` is not a response to that query.
 pub(crate) fn decode_response(bytes: &[u8], query: &[u8]) -> Result<Option<DnsResponse>, String> {
     let mut reader = Reader { bytes, position: 0 };
-    let (id, flags) = (reader.read_u16()?, reader.read_u16()?);
-    let (question_count, answer_count) = (reader.read_u16()?, reader.read_u16()?);
+    let id = reader.read_u16()?;
+    let flags = reader.read_u16()?;
+    let question_count = reader.read_u16()?;
+    let answer_count = reader.read_u16()?;
     reader.skip(4)?;
 
     let mut query_reader = Reader { bytes: query, position: 12 };
@@ -167,7 +169,9 @@ impl Reader<'_> {
     /// Reads a domain name, with a trailing dot. Separators and unprintable bytes inside a label
     /// are escaped as in zone files.
     fn read_name(&mut self) -> Result<String, String> {
-        let (mut name, mut position, mut len) = (String::new(), self.position, 0);
+        let mut name = String::new();
+        let mut position = self.position;
+        let mut len = 0;
         let mut end = None;
 
         loop {

@@ -129,7 +129,8 @@ impl DockerSwarm {
             if let Some(network) = networks.get(&scalar_text(&address["NetworkID"])) {
                 common.merge(network);
             }
-            let (ip, count_before) = (strip_prefix_length(&address["Addr"]), targets.len());
+            let ip = strip_prefix_length(&address["Addr"]);
+            let count_before = targets.len();
             for port in tcp_ports(&service["Endpoint"]["Ports"]) {
                 let mut labels = common.clone();
                 labels.set_from_json(
@@ -196,7 +197,8 @@ impl DockerSwarm {
                 common.merge(network);
             }
             for address in json_strings(&attachment["Addresses"]) {
-                let (ip, count_before) = (strip_prefix_length(&Value::String(address)), targets.len());
+                let ip = strip_prefix_length(&Value::String(address));
+                let count_before = targets.len();
                 for port in tcp_ports(&service["Endpoint"]["Ports"]) {
                     let address = join_host_port(&ip, published_port(port));
                     targets.push(with_mode(&common, port).into_target(address, "DockerSwarm"));

@@ -85,10 +85,8 @@ impl DigitalOcean {
     }
 
     fn build_database_target(&self, database: &Value) -> Option<TargetGroup> {
-        let (private, public) = (
-            scalar_text(&database["private_connection"]["host"]),
-            scalar_text(&database["connection"]["host"]),
-        );
+        let private = scalar_text(&database["private_connection"]["host"]);
+        let public = scalar_text(&database["connection"]["host"]);
         let host =
             Some(if private.is_empty() { &public } else { &private }).filter(|host| !host.is_empty())?;
 

@@ -33,7 +33,8 @@ impl Ionos {
 
     fn build_target(&self, machine: &Value, servers_id: &str) -> Option<TargetGroup> {
         // The addresses of the last interface come first.
-        let (mut all_ips, mut ips_by_nic) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
+        let mut all_ips = Vec::new();
+        let mut ips_by_nic = BTreeMap::<String, Vec<String>>::new();
         for interface in machine["entities"]["nics"]["items"].as_array().into_iter().flatten() {
             let name = interface["properties"]["name"].as_str().unwrap_or("unnamed");
             let nic_ips = json_strings(&interface["properties"]["ips"]);

@@ -56,7 +56,9 @@ impl Linode {
         };
         let mut labels = MetaLabels::new("__meta_linode_");
 
-        let (mut public, mut private, mut extra_ips) = (String::new(), String::new(), Vec::new());
+        let mut public = String::new();
+        let mut private = String::new();
+        let mut extra_ips = Vec::new();
         for ip in json_strings(&machine["ipv4"]) {
             let Some(entry) = find_address(&ip) else { continue };
             let is_public = entry["public"] == true;

@@ -75,7 +75,8 @@ impl OvhCloud {
 
     async fn get_signed<T: DeserializeOwned>(&self, api: &Api, time: i64, path: &str) -> Result<T, ApiError> {
         let url = format!("{}/{path}", self.server);
-        let (secret, consumer) = (self.application_secret.expose(), self.consumer_key.expose());
+        let secret = self.application_secret.expose();
+        let consumer = self.consumer_key.expose();
         let text = format!("{secret}+{consumer}+GET+{url}++{time}");
         let hash = digest::digest(&digest::SHA1_FOR_LEGACY_USE_ONLY, text.as_bytes());
         let hash: String = hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect();
@@ -94,7 +95,8 @@ impl OvhCloud {
         let ips: Vec<IpAddr> = ips.filter(|ip| !ip.is_unspecified()).collect();
         let last =
             |is_wanted: fn(&IpAddr) -> bool| ips.iter().rfind(|ip| is_wanted(ip)).map(ToString::to_string);
-        let (v4, v6) = (last(IpAddr::is_ipv4), last(IpAddr::is_ipv6));
+        let v4 = last(IpAddr::is_ipv4);
+        let v6 = last(IpAddr::is_ipv6);
         let address = v4.clone().or_else(|| v6.clone())?;
 
         let mut labels;

@@ -215,7 +215,8 @@ impl Scaleway {
             let mut ips = server["ips"].as_array().into_iter().flatten();
             ips.find(|entry| entry["version"] == version).map(|entry| scalar_text(&entry["address"]))
         };
-        let (v4, v6) = (first("IPv4"), first("IPv6"));
+        let v4 = first("IPv4");
+        let v6 = first("IPv6");
         labels.set("public_ipv4", v4.clone().unwrap_or_default());
         labels.set("public_ipv6", v6.clone().unwrap_or_default());
         Some(labels.into_target(join_host_port(&v4.or(v6)?, self.port), "scaleway"))

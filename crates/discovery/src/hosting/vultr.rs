@@ -21,7 +21,8 @@ pub struct Vultr {
 
 impl Vultr {
     pub(crate) async fn fetch_targets(&self, api: &Api) -> Result<Vec<TargetGroup>, ApiError> {
-        let (mut targets, mut cursor) = (Vec::new(), String::new());
+        let mut targets = Vec::new();
+        let mut cursor = String::new();
         loop {
             let cursor_param = if cursor.is_empty() {
                 String::new()

@@ -142,8 +142,11 @@ impl Cluster {
         });
 
         let mut task = JoinSet::new();
-        let (url, api, metrics) = (self.server.url.clone(), Arc::clone(&self.api), self.metrics.clone());
-        let (task_resource, task_cache) = (resource.clone(), Arc::clone(&cache));
+        let url = self.server.url.clone();
+        let api = Arc::clone(&self.api);
+        let metrics = self.metrics.clone();
+        let task_resource = resource.clone();
+        let task_cache = Arc::clone(&cache);
         task.spawn(async move {
             let count_event = |event| metrics.kubernetes_events.get_or_create(&EventLabel { role, event }).inc();
             let on_failure = |error: &ApiError| {
@@ -153,7 +156,8 @@ impl Cluster {
                     let next = state.after_failure(error);
                     std::mem::replace(state, next) != next
                 });
-                let (resource, namespace) = (task_resource.plural, task_resource.namespace.as_deref());
+                let resource = task_resource.plural;
+                let namespace = task_resource.namespace.as_deref();
                 tracing::error!(resource, namespace, %error, "failed to watch a Kubernetes resource; keeping its last known state");
             };
             list_and_watch(&api, &url, &task_resource, |change| task_cache.apply_change(change, count_event), on_failure).await;

@@ -268,7 +268,8 @@ async fn watch_changes<T: DeserializeOwned>(
                 "ERROR" => {
                     let Status { code, message } = parse::<Event<Status>>(path, &line)?.object;
                     let status = StatusCode::from_u16(code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-                    let (url, text) = (redacted_url.clone(), format!(": {message}"));
+                    let url = redacted_url.clone();
+                    let text = format!(": {message}");
                     return Err(ApiError::Status { url, status, retry_after: None, text });
                 }
                 other => return Err(failed(format!("unknown event {other:?}"))),

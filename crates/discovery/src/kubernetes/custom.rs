@@ -162,7 +162,8 @@ impl Watch {
             for objects in watches.iter().map(|watch| watch.objects()) {
                 snapshot.extend(objects.values().map(|object| {
                     let CachedObject { metadata, spec } = &**object;
-                    let (namespace, name) = (metadata.namespace.to_string(), metadata.name.to_string());
+                    let namespace = metadata.namespace.to_string();
+                    let name = metadata.name.to_string();
                     (
                         *kind,
                         CustomObject { namespace, name, uid: metadata.uid.to_string(), spec: spec.clone() },

@@ -288,7 +288,8 @@ fn build_node_target(node: &Node) -> Option<TargetGroup> {
 /// Whether the TLS host `pattern`, which may begin with `*.`, matches `host`.
 fn matches_host_pattern(pattern: &str, host: &str) -> bool {
     let first_dot = |text: &str| text.find('.').unwrap_or(text.len());
-    let (pattern_dot, host_dot) = (first_dot(pattern), first_dot(host));
+    let pattern_dot = first_dot(pattern);
+    let host_dot = first_dot(host);
     pattern == host || (&pattern[..pattern_dot] == "*" && pattern[pattern_dot..] == host[host_dot..])
 }
 

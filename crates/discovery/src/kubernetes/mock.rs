@@ -47,7 +47,8 @@ impl Mock {
     pub(super) async fn start() -> Self {
         let state = Arc::new(Mutex::new(State { version: 10, page_size: 500, ..State::default() }));
         let events = watch::Sender::new(0);
-        let (server_state, server_events) = (Arc::clone(&state), events.clone());
+        let server_state = Arc::clone(&state);
+        let server_events = events.clone();
         let server = Server::start(move |request| respond(&server_state, &server_events, request)).await;
         Self { server, state, events }
     }

@@ -41,7 +41,8 @@ impl Drop for RunningSource {
 impl RunningSource {
     fn start(config: Kubernetes, context: &Context) -> Self {
         let source = Source::new(&Discovery::Kubernetes(Box::new(config)), context);
-        let ((sender, updates), stop) = (mpsc::channel(16), CancellationToken::new());
+        let (sender, updates) = mpsc::channel(16);
+        let stop = CancellationToken::new();
         tokio::spawn(source.run(0, sender, stop.clone()));
         Self { updates, stop, context: context.clone() }
     }
@@ -298,7 +299,8 @@ async fn custom_objects_follow_the_same_namespace_rules() {
     }
     mock.reject_matching(Some(("/namespaces/closed/", 403)));
 
-    let (context, access) = (Context::for_tests(), kubernetes_config(&mock, Role::Pod).access);
+    let context = Context::for_tests();
+    let access = kubernetes_config(&mock, Role::Pod).access;
     for (names, expected) in [(["open", "closed", "open"], "open"), (["open", "", "open"], "closed open")] {
         let kinds = [("example.com/v1", "things")];
         let watch = Watch::start(&context, &access, &kinds, &names.map(String::from), "").await.unwrap();

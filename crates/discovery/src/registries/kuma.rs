@@ -87,7 +87,8 @@ mod tests {
         .await;
 
         let kuma = |path: &str| {
-            let (server, fetch_timeout) = (Secret::new(server.url(path)), "2m".into());
+            let server = Secret::new(server.url(path));
+            let fetch_timeout = "2m".into();
             Kind::Kuma(Kuma { server, client_id: "me".into(), fetch_timeout })
         };
 

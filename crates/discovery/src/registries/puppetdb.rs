@@ -91,13 +91,12 @@ mod tests {
         .await;
 
         let discover = |include_parameters| {
-            let (url, query) = (Secret::new(server.url("/db/")), "resources { }".to_owned());
+            let url = Secret::new(server.url("/db/"));
+            let query = "resources { }".to_owned();
             discover_as_text(Kind::PuppetDb(PuppetDb { url, query, include_parameters, port: 80 }))
         };
-        let (prefix, suffix) = (
-            "a.example:80 puppetdb_certname=a.example puppetdb_environment=prod puppetdb_exported=false puppetdb_file=/site.pp",
-            " puppetdb_query=resources { } puppetdb_resource=49af puppetdb_tags=,x,y, puppetdb_title=Exporter puppetdb_type=Class\n",
-        );
+        let prefix = "a.example:80 puppetdb_certname=a.example puppetdb_environment=prod puppetdb_exported=false puppetdb_file=/site.pp";
+        let suffix = " puppetdb_query=resources { } puppetdb_resource=49af puppetdb_tags=,x,y, puppetdb_title=Exporter puppetdb_type=Class\n";
 
         assert_eq!(discover(false).await, format!("{prefix}{suffix}"));
         let parameters = " puppetdb_parameter_big=1.234567e+06 puppetdb_parameter_labels_alias=edge \

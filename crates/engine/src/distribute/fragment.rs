@@ -172,7 +172,8 @@ impl Fragment {
     /// series, or wait until the versions agree.
     pub fn decode(bytes: &[u8]) -> Result<Self, Failure> {
         let mut reader = Reader::new(bytes);
-        let (encoding, language) = (reader.read_u8()?, reader.read_varint()?);
+        let encoding = reader.read_u8()?;
+        let language = reader.read_varint()?;
         if (encoding, language) != (ENCODING_VERSION, LANGUAGE_VERSION) {
             let supported = format!("{ENCODING_VERSION}.{LANGUAGE_VERSION}");
             return Err(Failure::new(
@@ -255,7 +256,8 @@ impl Fragment {
 
 /// Reads the start and step of a grid of `count` steps.
 fn read_step_grid(reader: &mut Reader<'_>, count: u64) -> Result<StepGrid, Failure> {
-    let (start, step) = (reader.read_signed()?, reader.read_signed()?);
+    let start = reader.read_signed()?;
+    let step = reader.read_signed()?;
     let last = step.checked_mul(count as i64).and_then(|length| start.checked_add(length));
     if step <= 0 || count == 0 || count > MAX_COUNTED_STEPS || last.is_none() {
         return Err(reader.corruption_error("invalid step grid"));
@@ -275,7 +277,8 @@ fn read_part(reader: &mut Reader<'_>) -> Result<Part, Failure> {
     let n_spans = reader.read_len(2)?;
     let mut spans = Vec::with_capacity(n_spans);
     for _ in 0..n_spans {
-        let (start, len) = (reader.read_varint()?, reader.read_varint()?);
+        let start = reader.read_varint()?;
+        let len = reader.read_varint()?;
         match (u32::try_from(start), u32::try_from(start.saturating_add(len))) {
             (Ok(start), Ok(end)) => spans.push(Span { start, end }),
             _ => return Err(reader.corruption_error("a span beyond 32 bits")),
@@ -283,7 +286,9 @@ fn read_part(reader: &mut Reader<'_>) -> Result<Part, Failure> {
     }
 
     let counts_only = reader.read_flag()?;
-    let (start, step, count) = (reader.read_signed()?, reader.read_signed()?, reader.read_varint()?);
+    let start = reader.read_signed()?;
+    let step = reader.read_signed()?;
+    let count = reader.read_varint()?;
     let last = step.checked_mul(count as i64).and_then(|length| start.checked_add(length));
     if step <= 0 || count == 0 || count > MAX_STEPS || last.is_none() {
         return Err(reader.corruption_error("invalid step grid"));

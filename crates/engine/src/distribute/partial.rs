@@ -313,7 +313,8 @@ impl Partial {
         }
 
         let error = if reader.read_flag()? { Some(reader.read_text()?) } else { None };
-        let (samples, peak_bytes) = (reader.read_varint()?, reader.read_varint()?);
+        let samples = reader.read_varint()?;
+        let peak_bytes = reader.read_varint()?;
         let mut partial = Self { results: Vec::new(), error, samples, peak_bytes, ..Self::empty() };
         budget.count_samples(samples);
         for _ in 0..reader.read_len(2)? {
@@ -375,7 +376,8 @@ fn write_series(series: &[(u32, SeriesData)], writer: &mut Writer) {
         writer.write_varint((*rank).into());
 
         writer.write_varint(data.timestamps.len() as u64);
-        let (mut last, mut last_delta) = (0i64, 0i64);
+        let mut last = 0i64;
+        let mut last_delta = 0i64;
         for timestamp in &data.timestamps {
             let delta = timestamp.wrapping_sub(last);
             writer.write_signed(delta.wrapping_sub(last_delta));
@@ -417,7 +419,8 @@ fn read_series(reader: &mut Reader<'_>, budget: &Arc<QueryBudget>) -> Result<Cha
 
         check_memory_available(budget, 16 * count as u64)?;
         data.timestamps.reserve_exact(count);
-        let (mut last, mut delta) = (0i64, 0i64);
+        let mut last = 0i64;
+        let mut delta = 0i64;
         for position in 0..count {
             delta = delta.wrapping_add(reader.read_signed()?);
             if position > 0 && (delta <= 0 || last.checked_add(delta).is_none()) {

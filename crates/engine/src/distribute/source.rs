@@ -97,7 +97,8 @@ impl SeriesSource for TransferredSeries {
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
         let mut iter = self.select(request)?;
-        let (mut label_sets, mut data) = (Vec::new(), SeriesData::default());
+        let mut label_sets = Vec::new();
+        let mut data = SeriesData::default();
         while (limit == 0 || label_sets.len() < limit) && iter.next_series(&mut data)? {
             label_sets.push(data.labels.clone());
         }

@@ -147,7 +147,8 @@ impl Planner<'_> {
 
 /// Returns the time range of the samples that a selector reads.
 fn selector_time_range(select: &Select, range_ms: Option<i64>, grid: StepGrid, lookback: i64) -> TimeRange {
-    let (first, last) = (select.time.apply(grid.start), select.time.apply(grid.end()));
+    let first = select.time.apply(grid.start);
+    let last = select.time.apply(grid.end());
     let extended = select.extended != Extended::None;
     let look_back = match range_ms {
         None => lookback,

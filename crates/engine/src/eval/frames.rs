@@ -111,9 +111,11 @@ impl FloatWindows {
 
         let extrapolates = matches!(func, RangeFn::Rate | RangeFn::Increase | RangeFn::Delta);
         let divisor = if func == RangeFn::Rate { slide.range as f64 / 1000.0 } else { 1.0 };
-        let (mut from, mut to) = (0, 0);
-        let (mut entering, mut leaving, mut omitted) =
-            (self.omitted.iter().peekable(), self.omitted.iter().peekable(), 0);
+        let mut from = 0;
+        let mut to = 0;
+        let mut entering = self.omitted.iter().peekable();
+        let mut leaving = self.omitted.iter().peekable();
+        let mut omitted = 0;
 
         for step in 0..grid.count {
             let end = slide.time.apply(grid.time_at(step));

@@ -71,7 +71,8 @@ fn histogram_function(function: HistogramFn) -> fn(&model::Histogram) -> f64 {
 
 fn histogram_variance(h: &model::Histogram) -> f64 {
     let mean = h.sum / h.count;
-    let (mut variance, mut c) = (0.0, 0.0);
+    let mut variance = 0.0;
+    let mut c = 0.0;
     for bucket in all_buckets(h).iter().filter(|b| b.count != 0.0) {
         let midpoint = if h.has_custom_buckets() {
             (bucket.upper + bucket.lower) / 2.0
@@ -140,7 +141,8 @@ impl Evaluator<'_> {
             ScalarFn::Time => step_times(self.grid).map(|t| t as f64 / 1000.0).collect(),
             ScalarFn::Pi => vec![std::f64::consts::PI; self.num_steps()],
             ScalarFn::MaxOf | ScalarFn::MinOf => {
-                let (mut a, b) = (self.evaluate_scalar(&call.args[0])?, self.evaluate_scalar(&call.args[1])?);
+                let mut a = self.evaluate_scalar(&call.args[0])?;
+                let b = self.evaluate_scalar(&call.args[1])?;
                 let choose = if function == ScalarFn::MaxOf { math::max } else { math::min };
                 a.iter_mut().zip(b).for_each(|(a, b)| *a = choose(*a, b));
                 a
@@ -217,7 +219,8 @@ impl Evaluator<'_> {
         let bound = |node: Option<&Node>, default| {
             node.map_or_else(|| Ok(vec![default; self.num_steps()]), |n| self.evaluate_scalar(n))
         };
-        let (low, high) = (bound(low, f64::NEG_INFINITY)?, bound(high, f64::INFINITY)?);
+        let low = bound(low, f64::NEG_INFINITY)?;
+        let high = bound(high, f64::INFINITY)?;
         self.map_floats(input, sink, |step, v| {
             // As with Go's `Min` and `Max`, a NaN bound yields NaN unless an infinity determines
             // the result.

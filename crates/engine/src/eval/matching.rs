@@ -237,7 +237,8 @@ impl Join<'_, '_> {
         for left in &group.left {
             for right in &group.right {
                 self.eval.ctx.budget.check()?;
-                let (l, r) = (&self.many.list[*left], &self.one.list[*right]);
+                let l = &self.many.list[*left];
+                let r = &self.one.list[*right];
                 let labels =
                     self.result_labels(&self.eval.effective_labels(l), &self.eval.effective_labels(r));
                 let (column, hits) = self.apply_to_columns(l, r, labels, !is_single_match);

@@ -330,7 +330,8 @@ impl<'a> Evaluator<'a> {
                 values
             }
             Kind::Binary(binary) => {
-                let (mut lhs, rhs) = (self.evaluate_scalar(&binary.lhs)?, self.evaluate_scalar(&binary.rhs)?);
+                let mut lhs = self.evaluate_scalar(&binary.lhs)?;
+                let rhs = self.evaluate_scalar(&binary.rhs)?;
                 cells::apply_to_scalars(binary.op, &mut lhs, &rhs)?;
                 lhs
             }

@@ -261,8 +261,12 @@ impl Evaluator<'_> {
             annotations: &mut annotations,
             scratch,
         };
-        let (timestamps, histograms) = (samples.timestamps.as_slice(), samples.histograms.as_slice());
-        let (mut from, mut to, mut histograms_from, mut histograms_to) = (0, 0, 0, 0);
+        let timestamps = samples.timestamps.as_slice();
+        let histograms = samples.histograms.as_slice();
+        let mut from = 0;
+        let mut to = 0;
+        let mut histograms_from = 0;
+        let mut histograms_to = 0;
         let mut any_float = false;
         let mut any_value = false;
         let mut meter = Meter::new(&self.ctx.budget);
@@ -270,7 +274,8 @@ impl Evaluator<'_> {
         for step in 0..steps {
             let end = slide.time.apply(self.grid.time_at(step));
             let start = end.saturating_sub(slide.range);
-            let (after, until) = (start.saturating_sub(slide.before), end.saturating_add(slide.after));
+            let after = start.saturating_sub(slide.before);
+            let until = end.saturating_add(slide.after);
             while to < timestamps.len() && timestamps[to] <= until {
                 to += 1;
             }
@@ -371,7 +376,8 @@ impl Evaluator<'_> {
                 self.count_window_samples(counts, slide, samples);
             }
 
-            let (mut from, mut to) = (0, 0);
+            let mut from = 0;
+            let mut to = 0;
             let mut timestamps: Vec<i64> = samples.timestamps.clone();
             timestamps.extend(samples.histograms.iter().map(|h| h.time));
             timestamps.sort_unstable();

@@ -192,7 +192,8 @@ impl Evaluator<'_> {
             return;
         }
 
-        let (mut next, mut next_histogram) = (0, 0);
+        let mut next = 0;
+        let mut next_histogram = 0;
         for (step, time) in step_times(self.grid).enumerate() {
             let time = select.time.apply(time);
             while next < timestamps.len() && timestamps[next] <= time {
@@ -258,7 +259,8 @@ impl Evaluator<'_> {
 
         for (step, time) in step_times(self.grid).enumerate() {
             let time = select.time.apply(time);
-            let (after, until) = (time.saturating_sub(lookback), time.saturating_add(lookback));
+            let after = time.saturating_sub(lookback);
+            let until = time.saturating_add(lookback);
             let near_floats = slice_by_time(&floats, after, until, |p| p.0);
             let near_histograms = slice_by_time(&histograms, after, until, |p| p.time);
 

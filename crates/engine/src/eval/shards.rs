@@ -64,7 +64,9 @@ impl Evaluator<'_> {
         new: &(impl Fn(&EvalContext) -> T + Sync),
         fill: &(impl Fn(&Evaluator<'_>, &mut T) -> Result<(), EvalError> + Sync),
     ) -> Result<Vec<ThreadResult<T>>, EvalError> {
-        let (ctx, grid, type_labels) = (self.ctx, self.grid, self.type_labels.get());
+        let ctx = self.ctx;
+        let grid = self.grid;
+        let type_labels = self.type_labels.get();
         let idle = Mutex::new(Vec::new());
         let idle = || idle.lock().unwrap_or_else(PoisonError::into_inner);
         let saw_type_labels = AtomicBool::new(false);
@@ -84,8 +86,9 @@ impl Evaluator<'_> {
                 }
             };
 
-            let (remote_results, type_labels, annotations) =
-                (&RefCell::default(), &Cell::new(type_labels), &result.annotations);
+            let remote_results = &RefCell::default();
+            let type_labels = &Cell::new(type_labels);
+            let annotations = &result.annotations;
             let select_options =
                 SelectOptions { labels: None, progress: Some(&progress), sharding_attempted: true };
             let eval = Evaluator {

@@ -35,7 +35,8 @@ pub(super) enum SortKey {
 
 /// Compares strings in natural order: runs of digits as numbers, and the rest as text.
 fn compare_natural(a: &str, b: &str) -> Ordering {
-    let (mut left, mut right) = (split_digit_runs(a), split_digit_runs(b));
+    let mut left = split_digit_runs(a);
+    let mut right = split_digit_runs(b);
     loop {
         match (left.next(), right.next()) {
             (None, None) => return Ordering::Equal,
@@ -89,7 +90,8 @@ impl Evaluator<'_> {
 
         if self.num_steps() == 1 && by_value {
             columns.list.sort_by(|a, b| {
-                let (a, b) = (a.floats[0], b.floats[0]);
+                let a = a.floats[0];
+                let b = b.floats[0];
                 let order = match (a.is_nan(), b.is_nan()) {
                     (false, false) => a.partial_cmp(&b).unwrap_or(Ordering::Equal),
                     (x, y) => return x.cmp(&y),
@@ -99,7 +101,8 @@ impl Evaluator<'_> {
         } else if self.num_steps() == 1 {
             let names: Vec<&str> = call.args[1..].iter().filter_map(string_argument).collect();
             columns.list.sort_by(|a, b| {
-                let (a, b) = (self.effective_labels(a), self.effective_labels(b));
+                let a = self.effective_labels(a);
+                let b = self.effective_labels(b);
                 let value = |l: &model::Labels, name: &str| l.get(name).unwrap_or("").to_owned();
                 let order = names
                     .iter()

@@ -81,7 +81,8 @@ fn add_with_sign(h: &mut Histogram, other: &Histogram, sign: f64) -> Result<AddO
         std::cmp::Ordering::Equal => other,
     };
 
-    let (schema, threshold) = (h.schema, h.zero_threshold);
+    let schema = h.schema;
+    let threshold = h.zero_threshold;
     let in_zero_bucket = |index: i32| exponential_bound(index, schema) <= threshold;
     add_buckets(
         &mut h.positive_spans,
@@ -216,7 +217,8 @@ pub(super) fn add_with_common_bounds(
 }
 
 pub(super) fn intersect_bounds(a: &[f64], b: &[f64]) -> Vec<f64> {
-    let (mut i, mut j) = (0, 0);
+    let mut i = 0;
+    let mut j = 0;
     let mut common = Vec::new();
     while i < a.len() && j < b.len() {
         if a[i] == b[j] {

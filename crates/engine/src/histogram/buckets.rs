@@ -194,8 +194,9 @@ pub(crate) fn fraction_below(bucket: &Bucket, value: f64, linear: bool) -> f64 {
     if linear {
         return (value - bucket.lower) / (bucket.upper - bucket.lower);
     }
-    let (lower, upper, log_value) =
-        (bucket.lower.abs().log2(), bucket.upper.abs().log2(), value.abs().log2());
+    let lower = bucket.lower.abs().log2();
+    let upper = bucket.upper.abs().log2();
+    let log_value = value.abs().log2();
     if value > 0.0 {
         (log_value - lower) / (upper - lower)
     } else {

@@ -411,7 +411,8 @@ impl ExactHistogram {
             return Ok(Self { histogram_count, hints, single, ..Self::default() });
         }
 
-        let (count, sum) = (ExactSum::read(reader)?, ExactSum::read(reader)?);
+        let count = ExactSum::read(reader)?;
+        let sum = ExactSum::read(reader)?;
         let n_layouts = reader.read_len(13)?;
         let mut layouts: Vec<LayoutSum> = Vec::with_capacity(n_layouts);
         for _ in 0..n_layouts {

@@ -100,7 +100,8 @@ fn has_bucket_reset(
 
 /// Whether any bucket count decreased, compared on the custom bounds that both histograms have.
 fn has_reset_on_common_bounds(h: &Histogram, previous: &Histogram) -> bool {
-    let (current_bounds, previous_bounds) = (custom_bounds(h), custom_bounds(previous));
+    let current_bounds = custom_bounds(h);
+    let previous_bounds = custom_bounds(previous);
     let upper = |custom: &[f64], h: &Histogram, index: i32| upper_bound(index, h.schema, custom);
     let mut now = indexed_buckets(&h.positive_spans, &h.positive_buckets).peekable();
     let mut before = indexed_buckets(&previous.positive_spans, &previous.positive_buckets).peekable();
@@ -108,7 +109,8 @@ fn has_reset_on_common_bounds(h: &Histogram, previous: &Histogram) -> bool {
         current_bounds.iter().filter(|b| previous_bounds.contains(b)).copied().chain([f64::INFINITY]);
 
     for limit in common {
-        let (mut sum_now, mut sum_before) = (0.0, 0.0);
+        let mut sum_now = 0.0;
+        let mut sum_before = 0.0;
         while let Some((_, count)) = now.next_if(|(index, _)| upper(current_bounds, h, *index) <= limit) {
             sum_now += count;
         }

@@ -9,7 +9,9 @@ use super::buckets::{Bucket, compact, fraction_below, negative_buckets, positive
 /// recomputed from the remaining buckets.
 pub(crate) fn trim(h: &mut Histogram, cutoff: f64, trim_upper: bool) {
     let custom = h.has_custom_buckets();
-    let (mut count, mut sum, mut was_trimmed) = (0.0, 0.0, false);
+    let mut count = 0.0;
+    let mut sum = 0.0;
+    let mut was_trimmed = false;
     let mut trim_side = |buckets: Vec<Bucket>, kept: &mut Vec<f64>, positive: bool| {
         let mut populated = false;
         for (slot, bucket) in kept.iter_mut().zip(buckets).filter(|(_, b)| b.count != 0.0) {

@@ -18,7 +18,8 @@ fn widened_zero_count(h: &Histogram, larger: f64, terms: Option<&CompensationTer
 
     let mut threshold = larger;
     'again: loop {
-        let (mut count, mut c) = (h.zero_count, initial_term);
+        let mut count = h.zero_count;
+        let mut c = initial_term;
         let add_bucket =
             |position: usize, value: f64, side: Option<&Vec<f64>>, count: &mut f64, c: &mut f64| {
                 (*count, *c) = compensated_add(value, *count, *c);
@@ -71,7 +72,9 @@ pub(super) fn reconcile_zero_buckets(
     other: &Histogram,
     terms: &mut Option<CompensationTerms>,
 ) -> (f64, f64) {
-    let (mut zero_count, mut threshold, mut c) = (other.zero_count, other.zero_threshold, 0.0);
+    let mut zero_count = other.zero_count;
+    let mut threshold = other.zero_threshold;
+    let mut c = 0.0;
     // NaN thresholds never become equal; each round otherwise widens one of the two.
     while threshold != h.zero_threshold && !threshold.is_nan() && !h.zero_threshold.is_nan() {
         if h.zero_threshold > threshold {

@@ -92,7 +92,8 @@ pub(super) fn min_or_max(
     better: impl Fn(f64, f64) -> bool,
 ) -> Option<Cell> {
     let values = floats_ignoring_histograms(w, site)?;
-    let (mut best, mut best_index) = (values[0], 0);
+    let mut best = values[0];
+    let mut best_index = 0;
     for (index, value) in values.iter().enumerate() {
         if better(*value, best) {
             (best, best_index) = (*value, index);
@@ -157,7 +158,10 @@ pub(super) fn quantile(w: &Window<'_>, q: f64, site: &mut AnnotationSite<'_>) ->
 pub(super) fn variance(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> Option<f64> {
     let values = floats_ignoring_histograms(w, site)?;
     let mut count = 0.0;
-    let (mut mean, mut mean_c, mut aux, mut aux_c) = (0.0, 0.0, 0.0, 0.0);
+    let mut mean = 0.0;
+    let mut mean_c = 0.0;
+    let mut aux = 0.0;
+    let mut aux_c = 0.0;
     for value in values {
         count += 1.0;
         let delta = value - (mean + mean_c);

@@ -146,8 +146,10 @@ fn correct_for_resets(w: &Window<'_>, mut difference: f64, site: &mut Annotation
 
     let mut overlap_reported = false;
     for index in 1..w.values.len() {
-        let (before, now) = (w.values[index - 1], w.values[index]);
-        let (before_start, start) = (w.start_timestamps[index - 1], w.start_timestamps[index]);
+        let before = w.values[index - 1];
+        let now = w.values[index];
+        let before_start = w.start_timestamps[index - 1];
+        let start = w.start_timestamps[index];
         if !overlap_reported && starts::overlaps(before_start, w.timestamps[index - 1], start) {
             site.annotations.start_time_overlap(site.labels.metric_name(), site.span);
             overlap_reported = true;
@@ -254,7 +256,8 @@ fn histogram_difference(
     site: &mut AnnotationSite<'_>,
 ) -> Option<Histogram> {
     let points = w.histograms;
-    let (mut previous, last) = (&points[0].value, &points[points.len() - 1].value);
+    let mut previous = &points[0].value;
+    let last = &points[points.len() - 1].value;
     let start_timestamps = w.histogram_starts;
     let reset_at = |index: usize| {
         !start_timestamps.is_empty()
@@ -399,7 +402,8 @@ pub(super) fn irate_or_idelta(w: &Window<'_>, is_rate: bool, site: &mut Annotati
     }
 
     recent.sort_by_key(|r| r.time);
-    let (before, now) = (&recent[recent.len() - 2], &recent[recent.len() - 1]);
+    let before = &recent[recent.len() - 2];
+    let now = &recent[recent.len() - 1];
     let interval = now.time - before.time;
     if interval == 0 {
         return None;

@@ -16,7 +16,10 @@ fn check_two_floats(w: &Window<'_>, site: &mut AnnotationSite<'_>) -> bool {
 fn linear_regression(w: &Window<'_>, origin: i64) -> (f64, f64) {
     let first = w.values[0];
     let mut is_constant = true;
-    let (mut x, mut y, mut xy, mut xx) = ((0.0, 0.0), (0.0, 0.0), (0.0, 0.0), (0.0, 0.0));
+    let mut x = (0.0, 0.0);
+    let mut y = (0.0, 0.0);
+    let mut xy = (0.0, 0.0);
+    let mut xx = (0.0, 0.0);
     for (time, value) in w.timestamps.iter().zip(w.values) {
         is_constant &= *value == first;
         let seconds = (time - origin) as f64 / 1e3;
@@ -32,7 +35,10 @@ fn linear_regression(w: &Window<'_>, origin: i64) -> (f64, f64) {
     }
 
     let n = w.values.len() as f64;
-    let (x, y, xy, xx) = (x.0 + x.1, y.0 + y.1, xy.0 + xy.1, xx.0 + xx.1);
+    let x = x.0 + x.1;
+    let y = y.0 + y.1;
+    let xy = xy.0 + xy.1;
+    let xx = xx.0 + xx.1;
     let slope = (xy - x * y / n) / (xx - x * x / n);
     (slope, y / n - slope * x / n)
 }
@@ -60,7 +66,8 @@ pub(super) fn double_exponential_smoothing(
         return None;
     }
 
-    let (mut before, mut now) = (0.0, w.values[0]);
+    let mut before = 0.0;
+    let mut now = w.values[0];
     let mut slope = w.values[1] - w.values[0];
     for (index, value) in w.values.iter().enumerate().skip(1) {
         if index > 1 {
@@ -88,9 +95,11 @@ pub(super) fn integral(w: &Window<'_>, method: Option<f64>, site: &mut Annotatio
     }
 
     let nan_to_zero = |v: f64| if v.is_nan() { 0.0 } else { v };
-    let (mut sum, mut c) = (0.0, 0.0);
+    let mut sum = 0.0;
+    let mut c = 0.0;
     for index in 1..w.values.len() {
-        let (left, right) = (nan_to_zero(w.values[index - 1]), nan_to_zero(w.values[index]));
+        let left = nan_to_zero(w.values[index - 1]);
+        let right = nan_to_zero(w.values[index]);
         let seconds = (w.timestamps[index] - w.timestamps[index - 1]) as f64 / 1000.0;
         if method == 0.0 {
             (sum, c) = compensated_add(left * seconds, sum, c);

@@ -95,7 +95,9 @@ impl<'a> Coverage<'a> {
 /// Compares a series with the `stored` samples. Returns the positions of the missing samples
 /// instead of counting them.
 fn classify_samples(Series { range, data }: &Series, stored: &SeriesData) -> (Comparison, Vec<usize>) {
-    let (mut result, mut absent, mut others) = (Comparison::default(), Vec::new(), Vec::new());
+    let mut result = Comparison::default();
+    let mut absent = Vec::new();
+    let mut others = Vec::new();
     let stored_positions = positions_in_range(stored, *range);
     let mut next = stored_positions.start;
 

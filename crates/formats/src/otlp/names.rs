@@ -69,7 +69,8 @@ fn expand_per_unit(unit: &str) -> &str {
 fn unit_suffixes(unit: &str) -> (String, String) {
     let (main, per) = unit.split_once('/').unwrap_or((unit, ""));
     let is_plain = |text: &str| !text.is_empty() && !text.contains(['{', '}']);
-    let (main, per) = (main.trim(), per.trim());
+    let main = main.trim();
+    let per = per.trim();
     let main = if is_plain(main) { expand_unit(main).to_owned() } else { String::new() };
     let per = if is_plain(per) { format!("per_{}", expand_per_unit(per)) } else { String::new() };
     (main, per)
@@ -95,7 +96,8 @@ fn sanitize_unit(unit: &str) -> String {
 /// Translates an OTLP unit to the unit stored in metadata.
 pub(super) fn translate_unit(unit: &str) -> String {
     let (main, per) = unit_suffixes(unit);
-    let (main, per) = (sanitize_unit(&main), sanitize_unit(&per));
+    let main = sanitize_unit(&main);
+    let per = sanitize_unit(&per);
     let separator = if main.is_empty() || per.is_empty() { "" } else { "_" };
     let joined = format!("{main}{separator}{per}");
     let joined = joined.strip_prefix('_').unwrap_or(&joined);
@@ -139,7 +141,8 @@ fn escape_and_add_suffixes(name: &str, unit: &str, kind: SuffixKind) -> String {
     let mut tokens: Vec<&str> = name.split(|c| !is_name_char(c)).filter(|part| !part.is_empty()).collect();
 
     let (main, per) = unit_suffixes(unit);
-    let (main, per) = (sanitize_unit(&main), sanitize_unit(&per));
+    let main = sanitize_unit(&main);
+    let per = sanitize_unit(&per);
     let mut main = if tokens.contains(&main.as_str()) { "" } else { main.as_str() };
     let mut per = if per == "per_" { "" } else { per.strip_suffix('_').unwrap_or(&per) };
     if tokens.contains(&per) {

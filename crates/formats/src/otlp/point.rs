@@ -295,8 +295,10 @@ fn decode_quantile(mut wire: WireReader<'_>) -> Result<(f64, f64), DecodeError> 
 }
 
 fn decode_exemplar(mut wire: WireReader<'_>) -> Result<PointExemplar, DecodeError> {
-    let (mut value, mut nanos) = (None, 0);
-    let (mut trace, mut span): (&[u8], &[u8]) = (&[], &[]);
+    let mut value = None;
+    let mut nanos = 0;
+    let mut trace: &[u8] = &[];
+    let mut span: &[u8] = &[];
     let mut attributes = Attributes::new();
     while !wire.is_done() {
         match wire.read_tag()? {

@@ -179,7 +179,9 @@ impl<'a> Translator<'a> {
         wire: WireReader<'a>,
         resource: &Result<Resource<'a>, String>,
     ) -> Result<(), DecodeError> {
-        let (mut name, mut version, mut schema_url) = ("", "", "");
+        let mut name = "";
+        let mut version = "";
+        let mut schema_url = "";
         self.scope_hash = self.resource_hash;
         let mut attributes = Attributes::new();
         let mut reader = wire;
@@ -441,7 +443,8 @@ impl<'a> Translator<'a> {
     /// Takes the exemplars of a point, sorted by time. Invalid exemplars and those too far in the
     /// future are dropped and recorded.
     fn take_exemplars(&mut self, point: &mut Point<'_>, metric: &Metric<'_, '_>) -> Vec<Exemplar> {
-        let (point_timestamp, latest) = (point.timestamp(), self.context.now_ms.saturating_add(MAX_AHEAD_MS));
+        let point_timestamp = point.timestamp();
+        let latest = self.context.now_ms.saturating_add(MAX_AHEAD_MS);
         let mut kept = Vec::new();
         for exemplar in point.exemplars.drain(..) {
             match exemplar {

@@ -89,7 +89,8 @@ enum AnyValue<'a> {
 }
 
 fn decode_key_value(mut wire: WireReader<'_>) -> Result<(&str, Option<WireReader<'_>>), DecodeError> {
-    let (mut key, mut value) = ("", None);
+    let mut key = "";
+    let mut value = None;
     while !wire.is_done() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => key = wire.read_string()?,

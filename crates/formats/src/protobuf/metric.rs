@@ -114,7 +114,8 @@ fn read_double(wire: &mut WireReader<'_>, kind: Kind) -> Result<f64, DecodeError
 /// Reads a `google.protobuf.Timestamp` as milliseconds.
 fn read_timestamp(wire: &mut WireReader<'_>, kind: Kind) -> Result<i64, DecodeError> {
     let mut message = read_message(wire, kind, "timestamp")?;
-    let (mut seconds, mut nanos) = (0, 0);
+    let mut seconds = 0;
+    let mut nanos = 0;
     while !message.is_done() {
         match message.read_tag()? {
             (1, kind) => seconds = read_varint(&mut message, kind)? as i64,
@@ -126,7 +127,8 @@ fn read_timestamp(wire: &mut WireReader<'_>, kind: Kind) -> Result<i64, DecodeEr
 }
 
 fn decode_label<'a>(mut wire: WireReader<'a>) -> Result<(&'a str, &'a str), DecodeError> {
-    let (mut name, mut value) = ("", "");
+    let mut name = "";
+    let mut value = "";
     while !wire.is_done() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => name = wire.read_string()?,
@@ -143,8 +145,10 @@ fn decode_label<'a>(mut wire: WireReader<'a>) -> Result<(&'a str, &'a str), Deco
 
 /// Decodes an exemplar. Returns `None` if its labels are not a valid label set.
 fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Option<ParsedExemplar>, DecodeError> {
-    let (mut labels, mut length) = (Vec::new(), 0);
-    let (mut value, mut timestamp) = (0.0, None);
+    let mut labels = Vec::new();
+    let mut length = 0;
+    let mut value = 0.0;
+    let mut timestamp = None;
     while !wire.is_done() {
         match wire.read_tag()? {
             (1, kind) => {
@@ -293,7 +297,8 @@ impl<E: From<DecodeError>> SampleEmitter<'_, '_, E> {
     }
 
     fn emit_classic_histogram(&mut self, histogram: &RawHistogram<'_>) -> Result<(), E> {
-        let (count, start) = (histogram.total_count(), histogram.start);
+        let count = histogram.total_count();
+        let start = histogram.start;
         self.emit_float("_count", None, count, start, None)?;
         self.emit_float("_sum", None, histogram.sum, start, None)?;
         for bucket in &histogram.buckets {
@@ -428,7 +433,8 @@ fn decode_summary(mut wire: WireReader<'_>) -> Result<Summary, DecodeError> {
             (2, kind) => out.sum = read_double(&mut wire, kind)?,
             (3, kind) => {
                 let mut message = read_message(&mut wire, kind, "quantile")?;
-                let (mut quantile, mut value) = (0.0, 0.0);
+                let mut quantile = 0.0;
+                let mut value = 0.0;
                 while !message.is_done() {
                     match message.read_tag()? {
                         (1, kind) => quantile = read_double(&mut message, kind)?,
@@ -480,7 +486,8 @@ fn decode_histogram(mut wire: WireReader<'_>) -> Result<RawHistogram<'_>, Decode
 }
 
 fn decode_bucket(mut wire: WireReader<'_>) -> Result<Bucket<'_>, DecodeError> {
-    let (mut count, mut count_float) = (0, 0.0);
+    let mut count = 0;
+    let mut count_float = 0.0;
     let mut out = Bucket { boundary: 0.0, count: 0.0, exemplar: None };
     while !wire.is_done() {
         match wire.read_tag()? {

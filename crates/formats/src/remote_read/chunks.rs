@@ -249,7 +249,9 @@ fn put_integer_histograms(out: &mut BitWriter, timestamps: &[i64], histograms: &
     let is_stale = first.is_stale();
     let column = |value: i64| IntegerColumn { value, delta: 0 };
     let (count, zero) = if is_stale { (0, 0) } else { (first.count as i64, first.zero_count as i64) };
-    let (mut time, mut count, mut zero) = (column(timestamps[0]), column(count), column(zero));
+    let mut time = column(timestamps[0]);
+    let mut count = column(count);
+    let mut zero = column(zero);
     let mut sum = XorColumn::new(first.sum);
 
     out.write_varbit(time.value);

@@ -85,7 +85,8 @@ pub fn decode(body: &[u8]) -> Result<ReadRequest, DecodeError> {
 }
 
 fn decode_query(mut wire: WireReader<'_>) -> Result<ReadQuery, DecodeError> {
-    let (mut start, mut end) = (0, 0);
+    let mut start = 0;
+    let mut end = 0;
     let mut matchers = Vec::new();
     while !wire.is_done() {
         let (field, kind) = wire.read_tag()?;
@@ -111,7 +112,9 @@ fn decode_query(mut wire: WireReader<'_>) -> Result<ReadQuery, DecodeError> {
 }
 
 fn decode_matcher(mut wire: WireReader<'_>) -> Result<Matcher, DecodeError> {
-    let (mut op, mut name, mut value) = (MatchOp::Equal, "", "");
+    let mut op = MatchOp::Equal;
+    let mut name = "";
+    let mut value = "";
     while !wire.is_done() {
         let (field, kind) = wire.read_tag()?;
         match field {

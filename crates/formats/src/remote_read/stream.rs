@@ -75,7 +75,8 @@ pub fn read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSeries>, usize)>, D
         return Err(corrupt("checksum mismatch"));
     }
 
-    let (mut wire, mut series) = (WireReader::new(body, "chunked read response"), Vec::new());
+    let mut wire = WireReader::new(body, "chunked read response");
+    let mut series = Vec::new();
     while !wire.is_done() {
         match wire.read_tag()? {
             (1, Kind::Bytes) => series.push(decode_chunked_series(wire.read_message("chunked_series")?)?),
@@ -86,7 +87,8 @@ pub fn read_frame(bytes: &[u8]) -> Result<Option<(Vec<ChunkedSeries>, usize)>, D
 }
 
 fn decode_chunked_series(mut wire: WireReader<'_>) -> Result<ChunkedSeries, DecodeError> {
-    let (mut label_fields, mut chunks) = (Vec::new(), Vec::new());
+    let mut label_fields = Vec::new();
+    let mut chunks = Vec::new();
     while !wire.is_done() {
         let start = wire.position;
         match wire.read_tag()? {
@@ -107,7 +109,8 @@ fn decode_chunked_series(mut wire: WireReader<'_>) -> Result<ChunkedSeries, Deco
 }
 
 fn decode_chunk_message(mut wire: WireReader<'_>) -> Result<(u64, Vec<u8>), DecodeError> {
-    let (mut encoding, mut bytes) = (0, Vec::new());
+    let mut encoding = 0;
+    let mut bytes = Vec::new();
     while !wire.is_done() {
         match wire.read_tag()? {
             (3, Kind::Varint) => encoding = wire.read_varint()?,

@@ -79,7 +79,10 @@ impl BitReader<'_> {
 fn read_floats(chunk: &Chunk) -> Vec<(i64, u64)> {
     let count = u16::from_be_bytes([chunk.bytes[0], chunk.bytes[1]]);
     let mut bits = BitReader { bytes: &chunk.bytes, position: 16 };
-    let (mut time, mut delta, mut value, mut window) = (0i64, 0i64, 0.0, (0, 0));
+    let mut time = 0i64;
+    let mut delta = 0i64;
+    let mut value = 0.0;
+    let mut window = (0, 0);
     let mut out = Vec::new();
 
     for index in 0..count {
@@ -136,12 +139,16 @@ fn read_histograms(chunk: &Chunk) -> Vec<(i64, Histogram)> {
     }
 
     let buckets = |spans: &[Span]| spans.iter().map(|span| span.length as usize).sum::<usize>();
-    let (positive, negative) = (buckets(&layout.positive_spans), buckets(&layout.negative_spans));
+    let positive = buckets(&layout.positive_spans);
+    let negative = buckets(&layout.negative_spans);
     // The columns are the count, the zero count, and the positive and negative buckets. Integer
     // columns hold (value, delta).
     let columns = 2 + positive + negative;
-    let (mut integers, mut floats) = (vec![(0i64, 0i64); columns], vec![(0.0f64, (0, 0)); columns]);
-    let (mut time, mut delta, mut sum) = (0i64, 0i64, (0.0f64, (0, 0)));
+    let mut integers = vec![(0i64, 0i64); columns];
+    let mut floats = vec![(0.0f64, (0, 0)); columns];
+    let mut time = 0i64;
+    let mut delta = 0i64;
+    let mut sum = (0.0f64, (0, 0));
     let mut out = Vec::new();
 
     for index in 0..count {
@@ -245,7 +252,8 @@ proptest! {
         start in -(1i64 << 50)..1i64 << 50,
         samples in proptest::collection::vec((1i64..2_000_000, any::<u64>(), any::<bool>()), 1..400),
     ) {
-        let (mut stamps, mut values) = (Vec::new(), Vec::new());
+        let mut stamps = Vec::new();
+        let mut values = Vec::new();
         let mut time = start;
         for (step, bits, regular) in samples {
             time += if regular { 15_000 } else { step };
@@ -267,7 +275,8 @@ proptest! {
         growing in any::<bool>(),
     ) {
         let mut data = test_series(vec![], vec![]);
-        let (mut time, mut total) = (1_700_000_000_000i64, [0u32; 3]);
+        let mut time = 1_700_000_000_000i64;
+        let mut total = [0u32; 3];
         for (counts, kind, integer, custom, step) in samples {
             time += step;
             for (sum, count) in total.iter_mut().zip(counts) {
@@ -450,7 +459,8 @@ fn frames_have_length_checksum_and_a_bounded_size() {
     put_frames(&mut out, &merge_external_labels(&data.labels, &Labels::empty()), &chunks, 1, 2_000);
 
     let mut wire = WireReader::new(&out, "frames");
-    let (mut frames, mut found) = (0, 0);
+    let mut frames = 0;
+    let mut found = 0;
     while !wire.is_done() {
         let length = wire.read_varint().unwrap() as usize;
         let start = wire.position + 4;

@@ -13,8 +13,10 @@ const MAX_BUCKETS: usize = 65_536;
 /// Decodes a histogram, and returns it with its timestamp and start timestamp (0 if unknown).
 pub(crate) fn decode(mut wire: WireReader<'_>) -> Result<(Histogram, i64, i64), DecodeError> {
     let mut out = Histogram { integer: true, ..Histogram::default() };
-    let (mut timestamp, mut start) = (0, 0);
-    let (mut positive, mut negative) = (Buckets::default(), Buckets::default());
+    let mut timestamp = 0;
+    let mut start = 0;
+    let mut positive = Buckets::default();
+    let mut negative = Buckets::default();
     let mut custom = Vec::new();
 
     while !wire.is_done() {

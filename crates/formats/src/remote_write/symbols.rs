@@ -163,7 +163,8 @@ mod tests {
                 prop::collection::vec(prop::collection::vec([0u32..6, 0u32..6], 0..4), 1..60),
             ), 1..4),
         ) {
-            let (mut by_digest, mut by_labels) = (HashMap::new(), HashMap::new());
+            let mut by_digest = HashMap::new();
+            let mut by_labels = HashMap::new();
             for (texts, series) in requests {
                 let mut symbols = Symbols::default();
                 texts.iter().for_each(|text| symbols.push(text.as_bytes()));

@@ -322,7 +322,8 @@ fn invalid_utf8_affects_only_the_items_that_use_it() {
 #[test]
 fn requests_are_limited_by_bytes_alone() {
     let repeated = |message: Message, times: usize| message.0.repeat(times);
-    let (tenant, limits) = (TenantId::anonymous, RequestLimits::default());
+    let tenant = TenantId::anonymous;
+    let limits = RequestLimits::default();
     let exemplar = || msg().with_varint(3, 1);
     let entry = msg()
         .with_message(1, msg().with_message(2, sample_message(1, 1.0)).with_message(3, exemplar()))

@@ -63,7 +63,8 @@ pub fn decode_labels(region: &[u8], into: &mut LabelsBuilder) -> Result<(), Labe
         }
 
         let mut label = wire.read_message("labels").map_err(|_| truncated(&wire))?;
-        let (mut name, mut value) = ("", "");
+        let mut name = "";
+        let mut value = "";
         while !label.is_done() {
             let (field, kind) = label.read_tag().map_err(|_| truncated(&label))?;
             match (field, kind) {
@@ -251,7 +252,8 @@ fn decode_sample(mut wire: WireReader<'_>) -> Result<Sample, DecodeError> {
 fn decode_exemplar(mut wire: WireReader<'_>) -> Result<Result<Exemplar, &'static str>, DecodeError> {
     let mut label_fields = Vec::new();
     let mut too_long = false;
-    let (mut value, mut timestamp) = (0.0, 0);
+    let mut value = 0.0;
+    let mut timestamp = 0;
     while !wire.is_done() {
         let start = wire.position;
         match wire.read_tag()? {

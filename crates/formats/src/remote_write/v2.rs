@@ -215,7 +215,8 @@ impl Decoder {
         mut wire: WireReader<'_>,
     ) -> Result<Result<Exemplar, &'static str>, DecodeError> {
         let series_refs = std::mem::take(&mut self.refs);
-        let (mut value, mut timestamp) = (0.0, 0);
+        let mut value = 0.0;
+        let mut timestamp = 0;
         while !wire.is_done() {
             match wire.read_tag()? {
                 (1, kind) => read_references(&mut wire, kind, &mut self.refs)?,
@@ -241,7 +242,9 @@ impl Decoder {
     /// Adds the metadata of the series whose labels are in `self.refs` to the batch, unless it is a
     /// duplicate. The inner error describes an invalid reference.
     fn read_metadata(&mut self, mut wire: WireReader<'_>) -> Result<Result<(), &'static str>, DecodeError> {
-        let (mut kind, mut help, mut unit) = (MetricKind::Unknown, 0, 0);
+        let mut kind = MetricKind::Unknown;
+        let mut help = 0;
+        let mut unit = 0;
         while !wire.is_done() {
             match wire.read_tag()? {
                 (1, Kind::Varint) => kind = MetricKind::from_number(wire.read_varint()?),
@@ -256,7 +259,8 @@ impl Decoder {
         if help.max(unit) >= self.symbols.request_symbol_count().max(1) as u64 {
             return Ok(Err("metadata reference beyond the symbols"));
         }
-        let (help, unit) = (help as u32, unit as u32);
+        let help = help as u32;
+        let unit = unit as u32;
 
         let is_name = |[name, _]: &&Pair| self.symbols.resolve_symbol(*name) == METRIC_NAME;
         let name = self.refs.as_chunks().0.iter().find(is_name).map(|[_, value]| *value);
@@ -274,7 +278,9 @@ impl Decoder {
         let [name, help_text, unit_text] = [name, help, unit].map(|at| self.symbols.resolve_symbol(at));
         let family = family_name(name, kind);
         if !family.is_empty() {
-            let (family, help, unit) = (family.to_owned(), help_text.to_owned(), unit_text.to_owned());
+            let family = family.to_owned();
+            let help = help_text.to_owned();
+            let unit = unit_text.to_owned();
             let entry = MetricMetadata { family, kind, help, unit };
             self.size.add_metadata(&entry)?;
             self.batch.metadata.push(entry);
@@ -336,7 +342,8 @@ fn family_name(name: &str, kind: MetricKind) -> &str {
 }
 
 fn decode_sample(mut wire: WireReader<'_>) -> Result<(Sample, i64), DecodeError> {
-    let (mut sample, mut start) = (Sample { timestamp: 0, value: 0.0 }, 0);
+    let mut sample = Sample { timestamp: 0, value: 0.0 };
+    let mut start = 0;
     while !wire.is_done() {
         match wire.read_tag()? {
             (1, Kind::Fixed64) => sample.value = wire.read_double()?,

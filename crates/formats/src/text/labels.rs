@@ -54,7 +54,8 @@ fn add_label(part: ListPart<'_>, kind: MetricKind, into: &mut LabelsBuilder) -> 
     match part {
         ListPart::MetricName(name) => into.push(METRIC_NAME, &unescape(decode_utf8(name)?, true)),
         ListPart::Pair(name, value) => {
-            let (name, value) = (unescape(decode_utf8(name)?, true), unescape(decode_utf8(value)?, true));
+            let name = unescape(decode_utf8(name)?, true);
+            let value = unescape(decode_utf8(value)?, true);
             match (kind, name.as_ref()) {
                 (MetricKind::Histogram, "le") | (MetricKind::Summary, "quantile") => {
                     into.push(&name, &normalize_boundary(&value));

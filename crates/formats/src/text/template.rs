@@ -28,7 +28,8 @@ impl Template {
     pub fn new(body: &[u8], ends: &[u32]) -> Option<Self> {
         let seed = RandomState::new().hash_one(0);
         let mut hasher = Xxh3::with_seed(seed);
-        let (mut gap_lengths, mut from) = (Vec::with_capacity(ends.len()), 0);
+        let mut gap_lengths = Vec::with_capacity(ends.len());
+        let mut from = 0;
         for end in ends {
             let line = body.get(from..*end as usize)?.strip_suffix(b"\n")?;
             let start = memchr::memrchr2(b' ', b'\t', line)? + 1;
@@ -72,7 +73,9 @@ mod tests {
     /// sample lines.
     fn parse(body: &[u8], format: TextFormat) -> Option<(String, Vec<u64>, Vec<u32>)> {
         let mut parser = Parser::new(body, format);
-        let (mut texts, mut values, mut ends) = (String::new(), Vec::new(), Vec::new());
+        let mut texts = String::new();
+        let mut values = Vec::new();
+        let mut ends = Vec::new();
         while let Some(mut entry) = parser.next().ok()? {
             if let Entry::Series(series) = &mut entry {
                 if series.timestamp.is_some() || series.exemplar.is_some() {

@@ -23,7 +23,8 @@ pub fn decode_chunk(
     keep: &dyn Fn(i64) -> bool,
     into: &mut SeriesData,
 ) -> Result<(), BlockError> {
-    let (mut bits, mut out) = (BitReader::new(bytes), SampleSink { keep, into });
+    let mut bits = BitReader::new(bytes);
+    let mut out = SampleSink { keep, into };
     match encoding {
         1 => decode_xor(&mut bits, &mut out),
         4 => decode_xor2(&mut bits, &mut out),
@@ -134,7 +135,8 @@ impl StartDecoder {
 }
 
 fn decode_xor(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), Problem> {
-    let (mut time, mut value) = (DeltaColumn::default(), XorColumn::default());
+    let mut time = DeltaColumn::default();
+    let mut value = XorColumn::default();
     for index in 0..bits.read_bits(16)? {
         if index == 0 {
             (time, value) = (DeltaColumn::new(bits.read_varint()?), XorColumn::new(bits.read_bits(64)?));
@@ -157,7 +159,8 @@ fn decode_xor(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), 
 fn decode_xor2(bits: &mut BitReader<'_>, out: &mut SampleSink<'_>) -> Result<(), Problem> {
     let count = bits.read_bits(16)?;
     let mut starts = StartDecoder::new(bits.read_bits(8)?);
-    let (mut time, mut column) = (DeltaColumn::default(), XorColumn::default());
+    let mut time = DeltaColumn::default();
+    let mut column = XorColumn::default();
 
     for index in 0..count {
         let value = if index == 0 {

@@ -33,7 +33,8 @@ pub(super) fn decode(
     limit: usize,
     out: &mut SampleSink<'_>,
 ) -> Result<(), Problem> {
-    let (first, second) = (bits.read_bits(16)?, bits.read_bits(8)?);
+    let first = bits.read_bits(16)?;
+    let second = bits.read_bits(8)?;
     let (count, reset_header, mut starts) = if kind.has_starts {
         (first & 0x3fff, first >> 14, StartDecoder::new(second))
     } else {
@@ -44,8 +45,8 @@ pub(super) fn decode(
     }
 
     let layout = Histogram { integer: kind.integer, ..read_layout(bits)? };
-    let (positive, negative) =
-        (count_buckets(&layout.positive_spans)?, count_buckets(&layout.negative_spans)?);
+    let positive = count_buckets(&layout.positive_spans)?;
+    let negative = count_buckets(&layout.negative_spans)?;
     let columns = 2 + positive + negative;
     if columns > bits.remaining_bits() {
         return Err("a chunk ends too early");
@@ -58,7 +59,8 @@ pub(super) fn decode(
         true => Counts::Integers(vec![DeltaColumn::default(); columns]),
         false => Counts::Floats(vec![XorColumn::default(); columns]),
     };
-    let (mut time, mut sum) = (DeltaColumn::default(), XorColumn::default());
+    let mut time = DeltaColumn::default();
+    let mut sum = XorColumn::default();
     for index in 0..count {
         if index == 0 {
             time = DeltaColumn::new(bits.read_varbit()?);
@@ -168,7 +170,8 @@ fn read_layout(bits: &mut BitReader<'_>) -> Result<Histogram, Problem> {
         byte => f64::from_bits((byte + 1023 - 244) << 52),
     };
     let schema = i8::try_from(bits.read_varbit()?).map_err(|_| "a histogram has an unknown schema")?;
-    let (positive_spans, negative_spans) = (read_list(bits, read_span)?, read_list(bits, read_span)?);
+    let positive_spans = read_list(bits, read_span)?;
+    let negative_spans = read_list(bits, read_span)?;
 
     let mut layout =
         Histogram { zero_threshold, schema, positive_spans, negative_spans, ..Histogram::default() };

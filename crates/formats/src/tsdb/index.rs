@@ -144,7 +144,8 @@ fn parse_entry(mut fields: Fields<'_>, into: &mut SeriesEntry) -> Result<(), Pro
         into.symbols.push([fields.read_uvarint()?, fields.read_uvarint()?]);
     }
 
-    let (mut max_time, mut reference) = (0i64, 0u64);
+    let mut max_time = 0i64;
+    let mut reference = 0u64;
     for index in 0..fields.read_uvarint()? {
         // After the first chunk, times and references are deltas from the previous chunk.
         let min_time = if index == 0 {

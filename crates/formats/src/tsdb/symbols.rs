@@ -36,10 +36,12 @@ impl Symbols {
     pub(super) fn open(file: &impl ReadAt, scan: &mut ReadBuffer, start: u64) -> Result<Self, BlockError> {
         let big_endian = |bytes: &[u8]| bytes.iter().fold(0u64, |sum, byte| sum << 8 | u64::from(*byte));
         let header = scan.get(file, start, 8)?;
-        let (end, count) = (start + 4 + big_endian(&header[..4]), big_endian(&header[4..]));
+        let end = start + 4 + big_endian(&header[..4]);
+        let count = big_endian(&header[4..]);
         let mut checksum = crc32c::crc32c(&header[4..]);
 
-        let (mut offset, mut offsets) = (start + 8, Vec::new());
+        let mut offset = start + 8;
+        let mut offsets = Vec::new();
         for symbol in 0..count {
             if symbol % GROUP_SIZE == 0 {
                 offsets.push(offset);
@@ -77,11 +79,13 @@ impl Symbols {
             self.cached_bytes = 0;
         }
 
-        let (group_index, index_in_group) = ((index / GROUP_SIZE) as usize, (index % GROUP_SIZE) as usize);
+        let group_index = (index / GROUP_SIZE) as usize;
+        let index_in_group = (index % GROUP_SIZE) as usize;
         let group = match self.cache.entry(group_index) {
             Entry::Occupied(cached) => cached.into_mut(),
             Entry::Vacant(vacant) => {
-                let (start, end) = (self.offsets[group_index], self.offsets[group_index + 1]);
+                let start = self.offsets[group_index];
+                let end = self.offsets[group_index + 1];
                 let group = Group::from_bytes(self.buffer.get(file, start, end - start)?);
                 self.cached_bytes += group.bytes.len() + GROUP_OVERHEAD;
                 vacant.insert(group)
@@ -95,7 +99,8 @@ impl Symbols {
 
 impl Group {
     fn from_bytes(bytes: &[u8]) -> Self {
-        let (mut offset, mut offsets) = (0usize, vec![0]);
+        let mut offset = 0usize;
+        let mut offsets = vec![0];
         while let Some(Ok((length, header))) = bytes.get(offset..).map(model::varint::read) {
             offset = (offset + header).saturating_add(length as usize);
             offsets.push(offset as u32);

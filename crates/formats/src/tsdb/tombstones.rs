@@ -29,7 +29,8 @@ impl Tombstones {
         if crc32c::crc32c(body) != u32::from_be_bytes(*checksum) {
             return Err("checksum mismatch");
         }
-        let (mut fields, mut tombstones) = (Fields(body), Vec::new());
+        let mut fields = Fields(body);
+        let mut tombstones = Vec::new();
         while !fields.0.is_empty() {
             tombstones.push((fields.read_uvarint()?, fields.read_varint()?, fields.read_varint()?));
         }

@@ -129,7 +129,8 @@ pub(crate) fn format_significant_digits(magnitude: f64, precision: usize) -> Str
 
 /// Returns the 53-bit mantissa of a float, and the power of two of its highest bit.
 fn binary_parts(magnitude: f64) -> (u64, i64) {
-    let (exponent, fraction) = ((magnitude.to_bits() >> 52) as i64, magnitude.to_bits() & ((1 << 52) - 1));
+    let exponent = (magnitude.to_bits() >> 52) as i64;
+    let fraction = magnitude.to_bits() & ((1 << 52) - 1);
     if exponent == 0 { (fraction, -1022) } else { (fraction | 1 << 52, exponent - 1023) }
 }
 

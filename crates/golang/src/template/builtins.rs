@@ -125,7 +125,8 @@ fn values_equal(first: &Value, second: &Value) -> Result<bool, String> {
             return Err(format!("non-comparable type {}: {}", format_as_string(second), second.type_name()));
         }
         _ => {
-            let (a, b) = (first.type_name(), second.type_name());
+            let a = first.type_name();
+            let b = second.type_name();
             return Err(format!(
                 "non-comparable types {}: {a}, {b}: {}",
                 format_as_string(first),
@@ -215,7 +216,9 @@ fn builtin_slice(item: &Value, indexes: &[Value]) -> Result<Value, String> {
     let bound = |number: usize, default: usize| {
         indexes.get(number).map_or(Ok(default), |index| checked_index(index, len))
     };
-    let (start, end, capacity) = (bound(0, 0)?, bound(1, len)?, bound(2, len)?);
+    let start = bound(0, 0)?;
+    let end = bound(1, len)?;
+    let capacity = bound(2, len)?;
     for (first, second) in [(start, end), (end, capacity)] {
         if first > second {
             return Err(format!("invalid slice index: {first} > {second}"));

@@ -47,7 +47,8 @@ impl<'a> Exec<'a> {
         piped: Option<Value>,
     ) -> ExecResult<Value> {
         self.charge_steps(frame, 1)?;
-        let (word, arguments) = (&command.0[0], &command.0[1..]);
+        let word = &command.0[0];
+        let arguments = &command.0[1..];
         match &word.kind {
             WordKind::Function(name) => {
                 frame.current_node = ErrorNode::Word(word);
@@ -220,7 +221,8 @@ impl<'a> Exec<'a> {
 
         let values = self.eval_arguments(frame, dot, name, signature, arguments, piped)?;
         self.charge_steps(frame, 1 + values.iter().map(Value::approximate_size).sum::<u64>() / 16)?;
-        let (functions, budget) = (self.functions, self.budget);
+        let functions = self.functions;
+        let budget = self.budget;
         self.call_with_limits(frame, name, node, &values, &|values| match custom_signature {
             Some(_) => functions.call(name, values, budget),
             None if name == "call" => Err(builtins::call_error(arguments.first(), &values[0])),
@@ -301,7 +303,8 @@ impl<'a> Exec<'a> {
         let Signature { params, variadic } = signature;
         let count = words.len() + usize::from(piped.is_some());
         if variadic && count + 1 < params.len() {
-            let (min_count, got) = (params.len() - 1, words.len());
+            let min_count = params.len() - 1;
+            let got = words.len();
             return frame
                 .error(format!("wrong number of args for {name}: want at least {min_count} got {got}"));
         }

@@ -59,7 +59,8 @@ impl Frame<'_> {
             ErrorNode::Command(command) => (command.0[0].offset, command.to_string()),
             ErrorNode::Word(word) => (word.offset, word.to_string()),
         };
-        let (position, name) = (self.tree.source.format_position(offset), quote(&self.tree.name));
+        let position = self.tree.source.format_position(offset);
+        let name = quote(&self.tree.name);
         Err(Box::new(TemplateError(format!("template: {position}: executing {name} at <{node}>: {message}"))))
     }
 

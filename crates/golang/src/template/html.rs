@@ -109,7 +109,8 @@ impl<'a> Rewriter<'a> {
     /// Rewrites `tree` under the name `name`, and returns the context after it.
     fn rewrite_template(&mut self, tree: &'a Tree, name: &str, start: &Context) -> RewriteResult<Context> {
         let caller = std::mem::replace(&mut self.tree, tree);
-        let (count, mut assumed) = (self.trees.len(), start.clone());
+        let count = self.trees.len();
+        let mut assumed = start.clone();
 
         // Assume that a recursive call leaves the context unchanged. If it does not, retry once
         // with the resulting context.
@@ -214,7 +215,8 @@ impl<'a> Rewriter<'a> {
         branch: &'a Branch,
         keyword: &str,
     ) -> RewriteResult<Branch> {
-        let (mut arms, mut ends) = (Vec::new(), Vec::new());
+        let mut arms = Vec::new();
+        let mut ends = Vec::new();
         for (pipe, list) in &branch.arms {
             let (list, end) = self.rewrite_list(context.clone(), list)?;
             arms.push((pipe.clone(), list));

@@ -150,7 +150,8 @@ const DURATION_METHODS: MethodTable = &[
     ("Abs", &[], |d, _| Ok(Value::Duration(as_int(d).saturating_abs()))),
     ("Round", &[Param::Duration], |d, args| Ok(Value::Duration(round_duration(as_int(d), as_int(&args[0]))))),
     ("Truncate", &[Param::Duration], |d, args| {
-        let (value, unit) = (as_int(d), as_int(&args[0]));
+        let value = as_int(d);
+        let unit = as_int(&args[0]);
         Ok(Value::Duration(if unit <= 0 { value } else { value - value % unit }))
     }),
 ];

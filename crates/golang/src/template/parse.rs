@@ -248,7 +248,8 @@ impl Parser<'_> {
                 return Ok(Item::End(ListEnd::Else(follows)));
             }
             word @ ("break" | "continue") => {
-                let (offset, token) = (token.offset, self.next_non_space());
+                let offset = token.offset;
+                let token = self.next_non_space();
                 if token.kind != Kind::RightDelim {
                     return self.unexpected_token_error(&token, &format!("{{{{{word}}}}}"));
                 }

@@ -130,7 +130,8 @@ mod tests {
     #[test]
     fn the_local_zone_comes_from_tz_or_localtime() {
         let directory = tempfile::tempdir().unwrap();
-        let (file, missing) = (directory.path().join("zone"), directory.path().join("missing"));
+        let file = directory.path().join("zone");
+        let missing = directory.path().join("missing");
         // A version 1 zone file with one offset, +09:00.
         let mut tzif = [b"TZif".as_slice(), &[0; 16]].concat();
         tzif.extend([0u32, 0, 0, 0, 1, 4, 9 * 3600].into_iter().flat_map(u32::to_be_bytes));

@@ -205,7 +205,8 @@ impl<'a> Parser<'a> {
     fn unix_days(&self) -> Result<i128, &'static str> {
         let days = |month: i32, day: i32| days_since_epoch(self.year.into(), month.into(), day.into());
         let Some(day_of_year) = self.day_of_year else {
-            let (month, day) = (self.month.unwrap_or(1), self.day.unwrap_or(1));
+            let month = self.month.unwrap_or(1);
+            let day = self.day.unwrap_or(1);
             let exists = day > 0 && days(month, day) < days(month + 1, 1);
             return exists.then(|| days(month, day)).ok_or("day out of range");
         };

@@ -139,7 +139,8 @@ impl Expander<'_> {
         }
 
         let mut result = Overlay::new(self.version);
-        let (mut explicit, mut applied) = (explicit.into_iter(), 0);
+        let mut explicit = explicit.into_iter();
+        let mut applied = 0;
         for (before, entries) in merged {
             // In v2 a merge overrides the keys before it. In v3 the mapping's explicit keys always
             // win.

@@ -52,7 +52,8 @@ pub(super) fn read_plain_scalar(
     in_flow: bool,
 ) -> Result<(String, bool), YamlError> {
     let min_column = indent.map_or(0, |indent| indent + 1);
-    let (mut text, mut gap) = (String::new(), Gap::default());
+    let mut text = String::new();
+    let mut gap = Gap::default();
     while !cursor.at_document_marker() && cursor.peek() != Some('#') {
         let rest = cursor.rest();
         let ends_word = |&(offset, c): &(usize, char)| match c {
@@ -149,7 +150,8 @@ fn read_escape_sequence(cursor: &mut Cursor<'_>) -> Result<char, YamlError> {
 /// Reads a literal (`|`) or folded (`>`) block scalar.
 pub(super) fn read_block_scalar(cursor: &mut Cursor<'_>, indent: Option<usize>) -> Result<String, YamlError> {
     let folds = cursor.take(1) == ">";
-    let (mut chomping, mut column) = (None, None);
+    let mut chomping = None;
+    let mut column = None;
     loop {
         match cursor.peek() {
             Some(c @ ('+' | '-')) if chomping.is_none() => chomping = Some(c),
@@ -170,7 +172,9 @@ pub(super) fn read_block_scalar(cursor: &mut Cursor<'_>, indent: Option<usize>) 
 
     let (mut breaks, widest) = read_block_indentation(cursor, column)?;
     let column = column.unwrap_or_else(|| widest.max(indent.unwrap_or(0) + 1));
-    let (mut text, mut line_end, mut was_indented) = (String::new(), None, false);
+    let mut text = String::new();
+    let mut line_end = None;
+    let mut was_indented = false;
     while cursor.mark.column == column && cursor.peek().is_some() {
         let is_indented = cursor.peek().is_some_and(is_blank);
         if !folds || line_end != Some('\n') || was_indented || is_indented {
@@ -199,7 +203,8 @@ fn read_block_indentation(
     column: Option<usize>,
 ) -> Result<(String, usize), YamlError> {
     let limit = column.unwrap_or(usize::MAX);
-    let (mut breaks, mut widest) = (String::new(), 0);
+    let mut breaks = String::new();
+    let mut widest = 0;
     loop {
         cursor.take(cursor.rest().bytes().take(limit).take_while(|byte| *byte == b' ').count());
         widest = widest.max(cursor.mark.column);

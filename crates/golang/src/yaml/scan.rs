@@ -155,7 +155,8 @@ impl<'a> Scanner<'a> {
     fn start_candidate(&mut self) -> ScanResult {
         if self.key_allowed {
             self.end_candidate(false)?;
-            let (mark, level) = (self.cursor.mark, self.flow_level());
+            let mark = self.cursor.mark;
+            let level = self.flow_level();
             let required = level == 0 && self.indents.last() == Some(&mark.column);
             self.candidates[level] =
                 Some(Candidate { token_index: self.taken + self.queue.len(), mark, required });
@@ -315,7 +316,8 @@ impl<'a> Scanner<'a> {
                 Token::Scalar { text: scalar::read_quoted_scalar(&mut self.cursor, c)?, plain: false }
             }
             _ => {
-                let (indent, in_flow) = (self.indents.last().copied(), self.flow_level() > 0);
+                let indent = self.indents.last().copied();
+                let in_flow = self.flow_level() > 0;
                 let (text, on_new_line) = scalar::read_plain_scalar(&mut self.cursor, indent, in_flow)?;
                 self.key_allowed = on_new_line;
                 Token::Scalar { text, plain: true }

@@ -178,7 +178,8 @@ impl<'a> Parser<'a> {
         }
 
         let id = self.add_node(Syntax::Open, start)?;
-        let (mut anchored, mut tag) = (false, None);
+        let mut anchored = false;
+        let mut tag = None;
         loop {
             match self.scanner.peek()? {
                 (&Token::Anchor(name), _) if !anchored => {

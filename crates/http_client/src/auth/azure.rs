@@ -209,7 +209,8 @@ impl AzureAd {
         if settings.send_chain {
             header["x5c"] = chain.iter().map(|der| STANDARD.encode(der)).collect();
         }
-        let (client, id) = (self.effective_client_id(), jwt::random_uuid()?);
+        let client = self.effective_client_id();
+        let id = jwt::random_uuid()?;
         let claims =
             json!({ "aud": url, "iss": client, "sub": client, "jti": id, "nbf": now, "exp": now + 600 });
         jwt::sign("PS256", header, &claims, pem)

@@ -130,7 +130,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn credentials_are_renewed_early_and_outlast_a_failed_renewal() {
-        let (cache, clock) = (CredentialCache::default(), ManualClock::new(0));
+        let cache = CredentialCache::default();
+        let clock = ManualClock::new(0);
         let get_after = async |seconds, next: Option<u8>| {
             clock.advance(Duration::from_secs(seconds));
             let next = next.map(|value| (value, Duration::from_secs(3600))).ok_or(ApiError::other("down"));

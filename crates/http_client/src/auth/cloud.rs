@@ -80,7 +80,8 @@ impl CloudSession {
         Box::pin(async move {
             let (key, grant) = match &self.provider {
                 Provider::Aws(sigv4) => {
-                    let (credentials, service) = (sigv4.credentials(&self.api).await, &*sigv4.service);
+                    let credentials = sigv4.credentials(&self.api).await;
+                    let service = &*sigv4.service;
                     ("sigv4", credentials.map(|credentials| Grant::Signature { credentials, service }))
                 }
                 Provider::Azure(azure) => {

@@ -130,11 +130,12 @@ async fn token_from_file(api: &Api, file: &Value, scope: &str) -> Result<Token, 
 /// Requests a token for the identity in `file` itself, without impersonation.
 async fn token_without_impersonation(api: &Api, file: &Value, scope: &str) -> Result<Token, ApiError> {
     let get = |pointer: &str| string_field(file, pointer);
-    let (client, secret) = (get("/client_id"), get("/client_secret"));
+    let client = get("/client_id");
+    let secret = get("/client_secret");
     let basic = (!client.is_empty()).then(|| STANDARD.encode(format!("{client}:{secret}")));
     let refresh = [("grant_type", "refresh_token"), ("refresh_token", get("/refresh_token"))];
-    let (token_url, exchange_url) =
-        (first_non_empty([get("/token_uri"), TOKEN_URL]), first_non_empty([get("/token_url"), EXCHANGE_URL]));
+    let token_url = first_non_empty([get("/token_uri"), TOKEN_URL]);
+    let exchange_url = first_non_empty([get("/token_url"), EXCHANGE_URL]);
 
     match get("/type") {
         "service_account" => service_account_token(api, file, token_url, scope).await,
@@ -165,7 +166,8 @@ async fn token_without_impersonation(api: &Api, file: &Value, scope: &str) -> Re
 }
 
 async fn service_account_token(api: &Api, file: &Value, url: &str, scope: &str) -> Result<Token, ApiError> {
-    let (email, now) = (string_field(file, "/client_email"), api.now_ms() / 1000);
+    let email = string_field(file, "/client_email");
+    let now = api.now_ms() / 1000;
     let mut claims =
         json!({ "iss": email, "scope": scope, "iat": now, "exp": now + i64::from(LIFETIME_SECONDS) });
     // Other universes have no token endpoint: their services accept the assertion itself.
@@ -195,7 +197,8 @@ async fn read_subject_token(api: &Api, source: &Value) -> Result<String, ApiErro
     ) {
         (file, _, "") if !file.is_empty() => read_credentials_file(Path::new(file)).await?,
         (_, url, "") if !url.is_empty() => {
-            let (mut request, mut secrets) = (Request::get(url), Vec::new());
+            let mut request = Request::get(url);
+            let mut secrets = Vec::new();
             for (name, value) in source["headers"].as_object().into_iter().flatten() {
                 secrets.push(string_field(value, ""));
                 request = request.header(name, string_field(value, ""))?;

@@ -123,7 +123,8 @@ impl TokenSource {
         &self,
         client_secret: &str,
     ) -> Result<TokenResponse, TokenError> {
-        let (grant, id) = (("grant_type", "client_credentials"), &self.config.client_id);
+        let grant = ("grant_type", "client_credentials");
+        let id = &self.config.client_id;
         match self
             .post_form(&[grant], Some(format!("{}:{}", form_encode(id), form_encode(client_secret))))
             .await
@@ -138,7 +139,8 @@ impl TokenSource {
     }
 
     fn sign_assertion(&self, grant: &JwtGrant, key: &str) -> Result<String, String> {
-        let (config, now) = (&self.config, self.context.clock.now_ms() / 1000);
+        let config = &self.config;
+        let now = self.context.clock.now_ms() / 1000;
         let mut claims = json!({
             "iss": first_non_empty([&grant.issuer, &config.client_id]),
             "sub": config.client_id,
@@ -167,7 +169,8 @@ impl TokenSource {
         fields: &[(&str, &str)],
         basic: Option<String>,
     ) -> Result<TokenResponse, TokenError> {
-        let (params, scope) = (&self.config.endpoint_params, self.config.scopes.join(" "));
+        let params = &self.config.endpoint_params;
+        let scope = self.config.scopes.join(" ");
         // `endpoint_params` can replace a field: some servers have a grant type of their own.
         let form = fields.iter().copied().chain([("scope", &*scope)]);
         let form = form.filter(|(name, value)| !value.is_empty() && !params.contains_key(*name));

@@ -29,7 +29,8 @@ pub(crate) struct SigningInput<'a> {
 /// Returns `url` with `path`, in the form that AWS verifies: without a default port, and with a
 /// sorted and uniformly escaped query.
 pub(crate) fn canonical_url(url: &Url, path: &str) -> Result<Url, ClientError> {
-    let (uri, origin) = (url.uri(), url.origin());
+    let uri = url.uri();
+    let origin = url.origin();
     let origin = origin.strip_suffix(if url.is_https() { ":443" } else { ":80" }).unwrap_or(&origin);
     let escaped = |text: &str| percent_encode(&decode_percent(&text.replace('+', " ")));
     let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
@@ -111,7 +112,8 @@ pub(crate) fn signature_headers(
     for part in [day, region, service, "aws4_request", &text] {
         key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec();
     }
-    let (id, signature) = (&keys.id, to_hex(&key));
+    let id = &keys.id;
+    let signature = to_hex(&key);
     let value =
         format!("AWS4-HMAC-SHA256 Credential={id}/{scope}, SignedHeaders={names}, Signature={signature}");
     added.insert(AUTHORIZATION, sensitive_header_value("Authorization", &value)?);

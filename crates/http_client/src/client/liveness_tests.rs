@@ -32,12 +32,15 @@ async fn start_hanging_server() -> HangingServer {
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(tls));
 
-    let (connections, hang) = (Arc::new(AtomicUsize::new(0)), watch::Sender::new(()));
-    let (count, hangs) = (Arc::clone(&connections), hang.clone());
+    let connections = Arc::new(AtomicUsize::new(0));
+    let hang = watch::Sender::new(());
+    let count = Arc::clone(&connections);
+    let hangs = hang.clone();
 
     let address = listen(move |stream| {
         count.fetch_add(1, Ordering::Relaxed);
-        let (acceptor, mut hangs) = (acceptor.clone(), hangs.subscribe());
+        let acceptor = acceptor.clone();
+        let mut hangs = hangs.subscribe();
         async move {
             let io = TokioIo::new(acceptor.accept(stream).await.unwrap());
             let service = hyper::service::service_fn(|_| async { Ok::<_, Infallible>(text_response("ok")) });
@@ -72,7 +75,8 @@ const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 
 #[tokio::test]
 async fn pings_close_an_unresponsive_http2_connection() {
-    let (server, client) = (start_hanging_server().await, test_client(&http2_config()));
+    let server = start_hanging_server().await;
+    let client = test_client(&http2_config());
     let url = Url::parse(&server.url).unwrap();
     let fetch =
         FetchRequest { url: &url, headers: &[], body_limit: 100, paced: false, timeout: LONG_TIMEOUT };
@@ -91,10 +95,8 @@ async fn pings_close_an_unresponsive_http2_connection() {
 #[tokio::test]
 async fn a_connection_on_which_a_call_timed_out_is_not_reused() {
     let server = start_hanging_server().await;
-    let (client, url) = (
-        RequestClient::new(&http2_config(), "test", Arc::new(ManualClock::new(0))),
-        Secret::new(&server.url),
-    );
+    let client = RequestClient::new(&http2_config(), "test", Arc::new(ManualClock::new(0)));
+    let url = Secret::new(&server.url);
     assert_eq!(client.call(post_request(&url, LONG_TIMEOUT)).await.unwrap().status, 200);
     server.hang.send_replace(());
     assert!(client.call(post_request(&url, Duration::from_millis(100))).await.unwrap_err().sent);

@@ -92,7 +92,8 @@ async fn redirects_are_followed_without_sending_credentials_to_other_hosts() {
     let other = Server::start(|_| text_response("there")).await;
     let other_url = format!("http://localhost:{}/x", other.address.port());
     let bounce_url = Arc::new(parking_lot::Mutex::new(String::new()));
-    let (other_location, bounce_location) = (other_url.clone(), Arc::clone(&bounce_url));
+    let other_location = other_url.clone();
+    let bounce_location = Arc::clone(&bounce_url);
     let server = Server::start(move |request| match request.uri.as_str() {
         "/same" => redirect_response("/end"),
         "/other" => redirect_response(&other_location),
@@ -513,7 +514,8 @@ async fn concurrent_fetches_do_not_deadlock_on_the_memory_budget() {
         )
         .await;
     let client = test_client(&HttpConfig::default());
-    let (plain, zipped) = (server.url("/"), server.url("/z"));
+    let plain = server.url("/");
+    let zipped = server.url("/z");
     let (a, b) = tokio::join!(fetch_text(&client, &plain), fetch_text(&client, &zipped));
     assert_eq!((a.unwrap().len(), b.unwrap().len()), (900 << 10, 900 << 10));
 }

@@ -42,7 +42,8 @@ async fn only_a_backfill_that_the_window_rejected_is_exempt_from_it() {
 
 #[tokio::test(start_paused = true)]
 async fn large_batch_is_sent_in_bounded_ordered_parts_despite_retry() {
-    let (fixture, labels) = (single_shard_fixture(), series_labels("up", "a"));
+    let fixture = single_shard_fixture();
+    let labels = series_labels("up", "a");
     let count = 2 * MAX_PART_SERIES + 1;
     let mut request = WriteBatch::new(TenantId::anonymous());
     for i in 0..count as i64 {
@@ -96,7 +97,8 @@ async fn every_shard_learns_that_a_request_has_several_replicas() {
         fixture.ingest.set_ha(&HaConfig { enabled: true, ..HaConfig::default() });
         let mut request = WriteBatch { is_remote_write: true, ..WriteBatch::new(TenantId::anonymous()) };
         for host in 0..20 {
-            let (instance, replica) = (format!("host-{host}"), names[usize::from(host == 0)]);
+            let instance = format!("host-{host}");
+            let replica = names[usize::from(host == 0)];
             let labels = [("__name__", "up"), ("__replica__", replica), ("instance", &instance)];
             request.push(&Labels::from_pairs(labels).unwrap(), [Sample { timestamp: NOW, value: 1.0 }], []);
         }

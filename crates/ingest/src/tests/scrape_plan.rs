@@ -20,8 +20,8 @@ fn make_scrape(list: &WriteBatch, target: u64, timestamp: i64) -> WriteBatch {
 
 /// Copies `scrape` without sharing its series list, so that no cached plan matches it.
 fn deep_copy(scrape: &WriteBatch) -> WriteBatch {
-    let (buffer, series): (Shared<u8>, Shared<BatchSeries>) =
-        (scrape.buffer.to_vec().into(), scrape.series.to_vec().into());
+    let buffer: Shared<u8> = scrape.buffer.to_vec().into();
+    let series: Shared<BatchSeries> = scrape.series.to_vec().into();
     WriteBatch { buffer, series, ..scrape.clone() }
 }
 

@@ -299,7 +299,8 @@ impl<'a> Parser<'a> {
 
         self.offset += 2;
         let mut flags = self.flags;
-        let (mut is_enabling, mut has_flag) = (true, false);
+        let mut is_enabling = true;
+        let mut has_flag = false;
         while let Some(c) = self.next_char() {
             match c {
                 'i' => flags.fold = is_enabling,
@@ -514,7 +515,8 @@ impl<'a> Parser<'a> {
             }
         }
 
-        let (first, second) = (self.next_char()?, self.next_char()?);
+        let first = self.next_char()?;
+        let second = self.next_char()?;
         Some(first.to_digit(16)? * 16 + second.to_digit(16)?)
     }
 

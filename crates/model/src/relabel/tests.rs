@@ -145,7 +145,8 @@ fn invalid_rules_are_rejected_with_prometheus_messages() {
         let got = Rule::new(parse_config(rule), scheme).map(|_| ()).map_err(|e| e.to_string());
         assert_eq!(got.err().unwrap_or_default(), want, "{rule}");
     };
-    let (utf8, legacy) = (NameScheme::Utf8, NameScheme::Legacy);
+    let utf8 = NameScheme::Utf8;
+    let legacy = NameScheme::Legacy;
 
     check("action=replace", utf8, "relabel configuration for replace action requires 'target_label' value");
     check(

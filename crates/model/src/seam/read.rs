@@ -103,7 +103,8 @@ impl SeriesData {
     pub fn merge_samples(&mut self, other: &Self) {
         let mut out = Self { labels: self.labels.clone(), ..Self::default() };
         let has_starts = !self.starts.is_empty() || !other.starts.is_empty();
-        let (mut i, mut j) = (0, 0);
+        let mut i = 0;
+        let mut j = 0;
 
         while i < self.timestamps.len() || j < other.timestamps.len() {
             let take_from_self = match (self.timestamps.get(i), other.timestamps.get(j)) {

@@ -102,7 +102,8 @@ impl Parser<'_> {
     }
 
     fn set_offset(&mut self, expr: &mut Expr, offset: DurationExpr) {
-        let (span, end) = (expr.span, self.last_end);
+        let span = expr.span;
+        let end = self.last_end;
         let Some(modifiers) = modifiers_mut(expr) else {
             let message = "offset modifier must be preceded by an instant vector selector or range vector selector or a subquery";
             self.diagnostics.push(span, message);
@@ -138,7 +139,8 @@ impl Parser<'_> {
             }
         };
 
-        let (span, end) = (expr.span, self.last_end);
+        let span = expr.span;
+        let end = self.last_end;
         match modifiers_mut(expr) {
             None => {
                 let message = "@ modifier must be preceded by an instant vector selector or range vector selector or a subquery";

@@ -78,7 +78,8 @@ impl Parser<'_> {
             return self.unexpected_token(Some(ErrorContext::new(MATCHING, "string")));
         }
         let value = self.token;
-        let (label, text) = (self.label_name_value(name), self.string_value(value));
+        let label = self.label_name_value(name);
+        let text = self.string_value(value);
         match Matcher::new(label, op, text) {
             Ok(matcher) => matchers.push(matcher),
             Err(error) => {
@@ -173,7 +174,8 @@ impl Parser<'_> {
                 if value.kind != Kind::String {
                     return self.unexpected_token(Some(ErrorContext::new(LABEL_SET, "string")));
                 }
-                let (label, text) = (self.label_name_value(name), self.string_value(value));
+                let label = self.label_name_value(name);
+                let text = self.string_value(value);
                 if label.is_empty() {
                     return self.abort(name.span, "a label name is empty");
                 }

@@ -245,7 +245,8 @@ impl FanOut<'_> {
             .map(|group| self.request_group(request, group, Duration::ZERO))
             .collect();
 
-        let (mut responses, started) = (Vec::new(), Instant::now());
+        let mut responses = Vec::new();
+        let started = Instant::now();
         while let Some((sent, outcome)) = pending.next().await {
             network.fragments += u64::from(sent > 0);
             network.fragment_bytes += sent;
@@ -343,7 +344,9 @@ impl FanOut<'_> {
         shards: &[ShardId],
         deadline: Duration,
     ) -> Result<Vec<u8>, Failure> {
-        let (tenant, shards, epoch) = (self.tenant.clone(), shards.to_vec(), self.epoch);
+        let tenant = self.tenant.clone();
+        let shards = shards.to_vec();
+        let epoch = self.epoch;
         match request {
             FanOutRequest::Parts { parts, context } => Ok(Fragment {
                 tenant,
@@ -392,7 +395,9 @@ impl FanOut<'_> {
 
         let source = RegionLabelledSource::new(Box::new(Union::new(snapshots, false)), self.label.clone());
         let order = shards.first().map_or(0, |shard| shard.0);
-        let (request, tenant, budget) = (request.clone(), self.tenant.clone(), Arc::clone(self.budget));
+        let request = request.clone();
+        let tenant = self.tenant.clone();
+        let budget = Arc::clone(self.budget);
         let store = self.store.cloned();
 
         let work =

@@ -45,7 +45,8 @@ impl Leaf {
         let mut call = frontend.begin_call_with_limits("fragment", text, &options, limits).into_part();
         call.active.write_to_file();
 
-        let (order, fragment) = (fragment.shards.first().map_or(0, |shard| shard.0), Arc::new(fragment));
+        let order = fragment.shards.first().map_or(0, |shard| shard.0);
+        let fragment = Arc::new(fragment);
         loop {
             let run = async {
                 let permit = frontend.leaf_pool().acquire(&call.tenant, call.deadline).await?;
@@ -53,7 +54,8 @@ impl Leaf {
                     self.snapshot_union(&fragment.shards, fragment.read_level, call.deadline).await?;
                 let source = RegionLabelledSource::new(Box::new(source), fragment.extra_label.clone());
                 let context = fragment.eval_context(Arc::clone(&call.budget));
-                let (fragment, account) = (Arc::clone(&fragment), Arc::clone(&call.account));
+                let fragment = Arc::clone(&fragment);
+                let account = Arc::clone(&call.account);
                 let work = move || {
                     let partial = source.evaluate_parts(&fragment.parts, &context, order, None)?;
                     account.reserve(context.budget.used_bytes())?;
@@ -73,7 +75,8 @@ impl Leaf {
         let frontend = &self.frontend;
         let options =
             Options { timeout: Some(lookup.deadline), ..Options::for_tenant(lookup.tenant.clone()) };
-        let (text, limits) = (format_selectors(&lookup.selectors), frontend.tenant_limits(&lookup.tenant));
+        let text = format_selectors(&lookup.selectors);
+        let limits = frontend.tenant_limits(&lookup.tenant);
         let mut call = frontend.begin_call_with_limits("fragment", text, &options, limits).into_part();
 
         loop {
@@ -81,9 +84,11 @@ impl Leaf {
                 let permit = frontend.leaf_pool().acquire(&call.tenant, call.deadline).await?;
                 let source = self.snapshot_union(&lookup.shards, lookup.read_level, call.deadline).await?;
                 let source = RegionLabelledSource::new(Box::new(source), lookup.label.clone());
-                let (lookup_request, requests, limit) =
-                    (lookup.request.clone(), lookup.select_requests(&call.budget), lookup.limit);
-                let (budget, account) = (Arc::clone(&call.budget), Arc::clone(&call.account));
+                let lookup_request = lookup.request.clone();
+                let requests = lookup.select_requests(&call.budget);
+                let limit = lookup.limit;
+                let budget = Arc::clone(&call.budget);
+                let account = Arc::clone(&call.account);
                 let work = move || {
                     let response = lookup_request.execute(&source, &requests, limit)?;
                     account.reserve(budget.used_bytes())?;

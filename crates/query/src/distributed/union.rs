@@ -322,7 +322,8 @@ mod tests {
     #[test]
     fn exemplars_of_all_shards_are_sorted_by_labels_and_time() {
         let exemplar = |timestamp, value| Exemplar { labels: metric_labels("trace"), value, timestamp };
-        let (mut first, mut second) = (MemorySource::new(), MemorySource::new());
+        let mut first = MemorySource::new();
+        let mut second = MemorySource::new();
         first.push_exemplar(&metric_labels("b"), exemplar(1, 1.0));
         second.push_exemplar(&metric_labels("b"), exemplar(0, 2.0));
         second.push_exemplar(&metric_labels("a"), exemplar(5, 3.0));

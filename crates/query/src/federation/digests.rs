@@ -86,7 +86,8 @@ impl Digests {
     }
 
     async fn refresh_loop(this: Weak<Self>, tenant: TenantId, interval: Duration) {
-        let (mut last, mut failed) = (None::<Arc<FetchedDigest>>, false);
+        let mut last = None::<Arc<FetchedDigest>>;
+        let mut failed = false;
         while let Some(this) = this.upgrade() {
             let previous = last.as_ref().map(|last| last.digest.clone()).unwrap_or_default();
             let outcome = this.fetch_digest(&tenant, previous).await;
@@ -114,7 +115,8 @@ impl Digests {
     }
 
     async fn fetch_digest(&self, tenant: &TenantId, mut digest: Digest) -> Result<FetchedDigest, Failure> {
-        let (as_of, after) = (Instant::now(), self.clock.now_ms().saturating_sub(DIGEST_WINDOW_MS));
+        let as_of = Instant::now();
+        let after = self.clock.now_ms().saturating_sub(DIGEST_WINDOW_MS);
         let lookup = Lookup {
             request: LookupRequest::Digest(digest.label_hashes()),
             tenant: tenant.clone(),
@@ -169,7 +171,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn series_older_than_max_age_are_never_excluded() {
-        let (region, clock) = (Arc::new(GrowingRegion(Mutex::new(0))), Arc::new(SystemClock::new()));
+        let region = Arc::new(GrowingRegion(Mutex::new(0)));
+        let clock = Arc::new(SystemClock::new());
         let recent = TimeRange { after: clock.now_ms() - 1_000, until: i64::MAX };
         let digests = Digests::new(Duration::from_secs(9), Arc::clone(&region) as _, clock);
         let tenant = TenantId::anonymous();

@@ -87,7 +87,8 @@ pub(super) fn reject_global_series(
         {
             let Some(name) = selected_metric_name(scope.matchers) else { continue };
             let matchers = vec![Matcher::equal(SCOPE_LABEL, GLOBAL), Matcher::equal(METRIC_NAME, name)];
-            let (tenant, budget) = (context.tenant.clone(), context.budget.clone());
+            let tenant = context.tenant.clone();
+            let budget = context.budget.clone();
             if !stored.series(&SelectRequest { tenant, matchers, range: scope.range, budget }, 1)?.is_empty()
             {
                 names.insert(name.to_owned());
@@ -105,7 +106,8 @@ pub(crate) struct GlobalMetrics(BTreeSet<String>);
 impl GlobalMetrics {
     /// Adds the metrics listed in the `error` of a partial. Returns whether any of them is new.
     pub(crate) fn add_from_error(&mut self, error: &str) -> bool {
-        let (previous_len, list) = (self.0.len(), error.strip_prefix(RECORDED_ERROR_PREFIX));
+        let previous_len = self.0.len();
+        let list = error.strip_prefix(RECORDED_ERROR_PREFIX);
         self.0
             .extend(list.and_then(|list| serde_json::from_str::<Vec<String>>(list).ok()).unwrap_or_default());
         self.0.len() > previous_len

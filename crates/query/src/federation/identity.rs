@@ -163,7 +163,8 @@ impl Identity {
             let Some(cluster) = seen.cluster else { continue };
             let (other, expected) = *first.get_or_insert((*endpoint, cluster));
             if cluster != expected {
-                let (first_url, other) = (self.redacted_url(other), self.redacted_url(*endpoint));
+                let first_url = self.redacted_url(other);
+                let other = self.redacted_url(*endpoint);
                 return Err(format!("its endpoints {first_url} and {other} belong to different clusters"));
             }
         }
@@ -178,7 +179,8 @@ impl Identity {
     /// Whether both regions return the same series under different labels. Different credentials or
     /// headers may select another tenant.
     fn is_duplicate_of(&self, other: &Self) -> bool {
-        let (a, b) = (&self.config, &other.config);
+        let a = &self.config;
+        let b = &other.config;
         let same_access = a.kind == b.kind && a.http.auth == b.http.auth && a.http.headers == b.http.headers;
         // A cluster that was restored from another's snapshot may have its id.
         let same_cluster = || matches!((self.reported_cluster(), other.reported_cluster()), (Some(a), Some(b)) if a.0 == b.0 && !(a.1 && b.1));

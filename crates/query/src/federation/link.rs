@@ -164,7 +164,8 @@ impl Link {
     /// Periodically checks the identity of all endpoints, because requests go to only one until it
     /// fails.
     async fn identify_periodically(this: Weak<Self>) {
-        let (mut interval, mut logged_error) = (IDENTIFY_INTERVAL.0, None);
+        let mut interval = IDENTIFY_INTERVAL.0;
+        let mut logged_error = None;
         while let Some(link) = this.upgrade() {
             link.identify_endpoints(0..link.config.endpoints.len()).await;
             let error = link.identity.check_consistency().err();
@@ -239,9 +240,11 @@ impl Link {
         tenant: &TenantId,
         request: &RegionRequest<'_>,
     ) -> Result<OutboundResponse, Failure> {
-        let (first, count) = (self.last_endpoint.load(Ordering::Relaxed), self.config.endpoints.len());
+        let first = self.last_endpoint.load(Ordering::Relaxed);
+        let count = self.config.endpoints.len();
         let mut untried = (0..count).map(|offset| (first + offset) % count);
-        let (mut calls, mut errors) = (FuturesUnordered::new(), Vec::new());
+        let mut calls = FuturesUnordered::new();
+        let mut errors = Vec::new();
 
         loop {
             let newest = untried.next();
@@ -318,8 +321,8 @@ impl Link {
 
     async fn probe_endpoint(&self, endpoint: usize, tenant: &TenantId) -> Result<OutboundResponse, Failure> {
         let path = if self.config.kind.is_isobar() { REGION_API_PATH } else { "/api/v1/status/buildinfo" };
-        let (request, limit) =
-            (RegionRequest { path, ..RegionRequest::default() }, self.config.timeout.min(PROBE_TIMEOUT));
+        let request = RegionRequest { path, ..RegionRequest::default() };
+        let limit = self.config.timeout.min(PROBE_TIMEOUT);
         timeout(limit, self.send_http_request(endpoint, tenant, &request))
             .await
             .map_err(|_| unavailable_error(timeout_message(limit)))?
@@ -416,7 +419,8 @@ impl RegionTransport for Link {
         request: Vec<u8>,
         warnings: &'a Warnings,
     ) -> BoxFuture<'a, Result<Vec<u8>, Failure>> {
-        let (body, warnings) = (request.into(), Some(warnings));
+        let body = request.into();
+        let warnings = Some(warnings);
         let region_request = RegionRequest {
             method: Method::POST,
             path: REGION_API_PATH,

@@ -65,7 +65,8 @@ impl Warnings {
         let (rest, store_bytes) = response.split_last_chunk()?;
         let store_bytes = u64::from_le_bytes(*store_bytes);
         let (rest, length) = rest.split_last_chunk()?;
-        let (start, end) = (rest.len().checked_sub(usize::from_le_bytes(*length))?, rest.len());
+        let start = rest.len().checked_sub(usize::from_le_bytes(*length))?;
+        let end = rest.len();
         let text = String::from_utf8_lossy(&response[start..end]).into_owned();
         response.truncate(start);
         Some((text, store_bytes))

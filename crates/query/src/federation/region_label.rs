@@ -217,7 +217,8 @@ mod tests {
             };
 
             let mut found: Vec<String> = Vec::new();
-            let (mut series, mut data) = (source.select(&request).unwrap(), SeriesData::default());
+            let mut series = source.select(&request).unwrap();
+            let mut data = SeriesData::default();
             while series.next_series(&mut data).unwrap() {
                 assert_eq!(data.labels.get("__region__"), Some("eu"));
                 found.push(data.labels.get("job").unwrap().to_owned());

@@ -50,7 +50,8 @@ impl Tenancy {
         region: &RegionConfig,
         tenant: &TenantId,
     ) -> Vec<(HeaderName, HeaderValue)> {
-        let (is_configured, mut headers) = (configured_tenant_header(region).is_some(), Vec::new());
+        let is_configured = configured_tenant_header(region).is_some();
+        let mut headers = Vec::new();
         // If multi-tenancy is off on this frontend, an Isobar region uses its own default tenant.
         // Mimir has none.
         if !is_configured && (self.is_enabled || !region.kind.is_isobar()) {

@@ -49,7 +49,8 @@ impl Frontend {
         range: Range,
         options: &Options,
     ) -> Result<serde_json::Value, QueryError> {
-        let (root, limit) = (self.parse(text)?, self.tenant_limits(&options.tenant).timeout);
+        let root = self.parse(text)?;
+        let limit = self.tenant_limits(&options.tenant).timeout;
         let deadline = Instant::now() + options.timeout.map_or(limit, |timeout| timeout.min(limit));
         let options = || Options {
             timeout: Some(deadline.saturating_duration_since(Instant::now()) / 2),
@@ -58,7 +59,8 @@ impl Frontend {
 
         let mut subexpressions = vec![(0, &root)];
         collect_subexpressions(&root, 1, &mut subexpressions);
-        let (mut steps, mut leaves) = (Vec::new(), Vec::new());
+        let mut steps = Vec::new();
+        let mut leaves = Vec::new();
         for (index, (depth, expr)) in subexpressions.iter().enumerate().take(MAX_STEPS) {
             // Wrapped in `count`, because the real query does not materialize the series of a
             // subexpression either.
@@ -105,7 +107,8 @@ impl Frontend {
         options: &Options,
     ) -> Cost {
         // A missing region is reported as the error of this measurement, not as a partial response.
-        let (started, options) = (Instant::now(), &Options { missing_regions: None, ..options.clone() });
+        let started = Instant::now();
+        let options = &Options { missing_regions: None, ..options.clone() };
         let outcome = if start == end {
             self.instant_query(text, end, options).await
         } else {

@@ -126,7 +126,8 @@ impl Frontend {
 
     /// Returns the limits of `tenant`: its overrides, or else those of the flags.
     pub(crate) fn tenant_limits(&self, tenant: &TenantId) -> CallLimits {
-        let (table, mut limits) = (self.inner.limits.load(), self.node_limits());
+        let table = self.inner.limits.load();
+        let mut limits = self.node_limits();
         let TenantLimits { query_timeout_ms, max_query_samples, max_query_memory, .. } =
             *table.for_tenant(tenant.as_str());
 
@@ -177,7 +178,8 @@ impl Frontend {
         // A caller with several requests must not wait for the memory of its own last result.
         options.memory.set(None);
 
-        let (inner, started) = (&self.inner, Instant::now());
+        let inner = &self.inner;
+        let started = Instant::now();
         let (budget, account) = self.new_budget(&options.tenant, limits.query);
         let active = inner.active.register_query(
             options.tenant.clone(),

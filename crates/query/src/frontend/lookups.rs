@@ -220,7 +220,8 @@ impl Frontend {
         let permit = pool.acquire(&call.tenant, call.deadline).await?;
 
         let source = self.snapshot_for_selectors(&scopes, call).await?;
-        let (tenant, budget) = (call.tenant.clone(), Arc::clone(&call.budget));
+        let tenant = call.tenant.clone();
+        let budget = Arc::clone(&call.budget);
         let work = move || {
             let mut by_series: BTreeMap<Labels, Vec<Exemplar>> = BTreeMap::new();
             for matchers in selectors {

@@ -173,7 +173,8 @@ impl Ledger {
 
     /// Selects the ad-hoc queries that have to yield because the capacity has shrunk.
     pub(super) fn select_victims_over_capacity(&self) -> Vec<u64> {
-        let (mut holders, mut victims) = (self.active_holders().collect::<Vec<_>>(), Vec::new());
+        let mut holders = self.active_holders().collect::<Vec<_>>();
+        let mut victims = Vec::new();
         while self.capacity < self.budget
             && total_bytes(&holders) > self.capacity
             && let Some(index) = self.first_to_yield(&holders, |holder| !holder.is_rule)

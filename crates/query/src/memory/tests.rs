@@ -63,7 +63,8 @@ async fn response_yields_to_a_smaller_tenant_and_to_its_own_only_when_slow() {
 #[tokio::test(start_paused = true)]
 async fn younger_query_yields_and_restarts_when_memory_is_free() {
     let memory = test_memory();
-    let (older, younger) = (account_holding(&memory, "a", 30), account_holding(&memory, "a", 30));
+    let older = account_holding(&memory, "a", 30);
+    let younger = account_holding(&memory, "a", 30);
     older.grow_to(50 * MIB).unwrap();
     assert!(younger.has_yielded());
 
@@ -97,7 +98,8 @@ fn ad_hoc_queries_yield_to_the_rest_of_the_process_and_rules_do_not() {
     static RESIDENT: AtomicU64 = AtomicU64::new(0);
     let memory =
         QueryMemory::with_memory_probe(80 * MIB, 200 * MIB, || Some(RESIDENT.load(Ordering::Relaxed)), || ());
-    let (query, rule) = (account_holding(&memory, "a", 40), account_holding(&memory, "rule", 20));
+    let query = account_holding(&memory, "a", 40);
+    let rule = account_holding(&memory, "rule", 20);
     for (resident, has_yielded) in [(200, false), (260, true)] {
         RESIDENT.store(resident * MIB, Ordering::Relaxed);
         memory.0.state.lock().measured_at = None;
@@ -143,7 +145,8 @@ async fn random_queries_all_end_within_the_budget_and_rules_never_yield() {
         let mut queries: Vec<Simulated> = (0..24)
             .map(|index| {
                 // All rules fit into the budget together.
-                let (is_rule, tenant) = (index % 8 == 7, TenantId::new(&random(3).to_string()).unwrap());
+                let is_rule = index % 8 == 7;
+                let tenant = TenantId::new(&random(3).to_string()).unwrap();
                 let size =
                     STEP + random(if is_rule { 20 * MIB } else { large_query_capacity(80 * MIB) - STEP });
                 Simulated {

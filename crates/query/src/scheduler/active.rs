@@ -293,8 +293,9 @@ mod tests {
             guard
         };
         let long = format!("\"{}\"", "é\u{1}".repeat(2_000));
-        let (short, truncated, without_slot) =
-            (enter(&table, "up".into()), enter(&table, long.clone()), enter(&table, "x".into()));
+        let short = enter(&table, "up".into());
+        let truncated = enter(&table, long.clone());
+        let without_slot = enter(&table, "x".into());
 
         // Reopening without dropping the guards simulates a crash.
         let (_, unfinished) = open();

@@ -24,7 +24,8 @@ impl CpuLimit {
     /// Parses a quota and a period in µs. A quota of `max` or -1 means no limit.
     fn parse(text: &str) -> Option<Self> {
         let mut numbers = text.split_whitespace().map(|word| word.parse::<u32>().ok().filter(|us| *us > 0));
-        let (quota, period) = (numbers.next()??, numbers.next()??);
+        let quota = numbers.next()??;
+        let period = numbers.next()??;
         Some(Self {
             cores: f64::from(quota) / f64::from(period),
             period: Duration::from_micros(period.into()),

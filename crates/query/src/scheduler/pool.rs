@@ -193,7 +193,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_tenant_that_fills_the_pool_and_its_queue_does_not_keep_another_out() {
-        let (pool, other) = (make_pool(1, 10), TenantId::new("other").unwrap());
+        let pool = make_pool(1, 10);
+        let other = TenantId::new("other").unwrap();
         let _busy: Vec<_> = (0..11).map(|_| pool.semaphore.request_permit(&TENANT)).collect();
         assert!(matches!(
             pool.acquire(&TENANT, generous_deadline()).await,

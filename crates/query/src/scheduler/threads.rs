@@ -272,7 +272,9 @@ mod tests {
     /// Processes eight items, of which the first `together` wait for each other, and returns the
     /// number of threads used.
     fn count_threads_used(cores: isize, is_large: bool, together: usize) -> usize {
-        let (free, barrier, done) = (AtomicIsize::new(cores), Barrier::new(together), Mutex::new(Vec::new()));
+        let free = AtomicIsize::new(cores);
+        let barrier = Barrier::new(together);
+        let done = Mutex::new(Vec::new());
         for_each_on_cores(&free, &[0, 1, 2, 3, 4, 5, 6, 7], |item, more_threads| {
             if is_large {
                 more_threads();

@@ -138,8 +138,11 @@ mod tests {
     /// periods, and the peak share of the process within any one period.
     fn simulate_shares(cores: f64, threads: usize, others: f64) -> (f64, f64) {
         let mut bucket = Bucket::new_full(CpuLimit { cores, period: PERIOD }, Duration::ZERO, Duration::ZERO);
-        let (mut now, mut cpu) = (Duration::from_secs(1), Duration::from_secs_f64(others * cores));
-        let (mut asleep_until, mut slices, mut history) = (now, 0, vec![cpu]);
+        let mut now = Duration::from_secs(1);
+        let mut cpu = Duration::from_secs_f64(others * cores);
+        let mut asleep_until = now;
+        let mut slices = 0;
+        let mut history = vec![cpu];
 
         for _ in 0..10 * SLICES_A_PERIOD {
             let mut begun = 0;

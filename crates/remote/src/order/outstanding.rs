@@ -115,7 +115,8 @@ impl Outstanding {
             self.mark_urgent();
         }
 
-        let (end, has_backlog) = (self.end.borrow().position, self.has_backlog());
+        let end = self.end.borrow().position;
+        let has_backlog = self.has_backlog();
         let state = self.state.lock();
         let window_records = &state.window.records;
         let known_count = window_records

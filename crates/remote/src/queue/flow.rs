@@ -64,7 +64,8 @@ impl Queue {
 
     /// Sends records until the queue is stopped. Returns `Ok` if it stopped between two records.
     async fn send_until_stopped(&mut self) -> Result<(), Stopped> {
-        let (stop, outstanding) = (self.sender.stop.clone(), Arc::clone(&self.sender.outstanding));
+        let stop = self.sender.stop.clone();
+        let outstanding = Arc::clone(&self.sender.outstanding);
         let mut reshard = tokio::time::interval_at(Instant::now() + RESHARD_INTERVAL, RESHARD_INTERVAL);
         reshard.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
@@ -76,8 +77,9 @@ impl Queue {
             .filter(|_| self.sender.destination.settings.version == Version::V1);
         let interval = metadata.map_or(Duration::MAX / 4, |(interval, _)| interval);
         let mut metadata_due = Instant::now().checked_add(interval);
-        let (mut read_due, mut round_due, mut backoff) =
-            (Some(Instant::now()), Instant::now(), Duration::ZERO);
+        let mut read_due = Some(Instant::now());
+        let mut round_due = Instant::now();
+        let mut backoff = Duration::ZERO;
 
         loop {
             let batch_due = self
@@ -182,8 +184,8 @@ impl Queue {
     async fn read_chunk(&mut self, end: Position) -> io::Result<Vec<PendingRecord>> {
         // The reader is created on the first read, and again after a panic.
         let new_lookahead = || Lookahead::new(self.dir.clone(), self.scanned.0.segment, self.order.is_some());
-        let (mut lookahead, with_keys) =
-            (self.lookahead.take().unwrap_or_else(new_lookahead), self.has_peers());
+        let mut lookahead = self.lookahead.take().unwrap_or_else(new_lookahead);
+        let with_keys = self.has_peers();
         let read = tokio::task::spawn_blocking(move || (lookahead.next_records(end, with_keys), lookahead));
         let (records, lookahead) = read.await?;
         self.lookahead = Some(lookahead);

@@ -53,7 +53,8 @@ mod tests {
 
     #[test]
     fn remaining_time_is_estimated_from_the_average_rate() {
-        let (transfers, second) = (SnapshotTransfers::default(), Duration::from_secs);
+        let transfers = SnapshotTransfers::default();
+        let second = Duration::from_secs;
         transfers.begin_transfer(ShardId(1), 1000, second(10));
         transfers.record_progress(ShardId(1), 250, second(15));
         let progress = transfers.progress_by_shard()[&ShardId(1)];

@@ -30,7 +30,8 @@ impl LeaseHolder {
     pub(super) fn decode(text: &str) -> Option<Self> {
         let mut words = text.split(' ');
         let mut hex = || u64::from_str_radix(words.next()?, 16).ok();
-        let (node, incarnation) = (NodeId(hex()?), hex()?);
+        let node = NodeId(hex()?);
+        let incarnation = hex()?;
         Some(Self { node, incarnation, handover_count: words.next()?.parse().ok()? })
     }
 }

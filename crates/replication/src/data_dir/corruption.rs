@@ -86,7 +86,8 @@ impl DataDir {
         let mut lines = self.read_corrupt_parts()?;
         let aside_dir = self.dir.join("damaged");
         for (part, moved, reason) in lines.iter_mut().filter(|(_, moved, _)| !moved) {
-            let (from, to) = (self.dir.join(&*part), aside_dir.join(&*part));
+            let from = self.dir.join(&*part);
+            let to = aside_dir.join(&*part);
             let result = std::fs::create_dir_all(&aside_dir).and_then(|()| {
                 if to.try_exists()? {
                     // Keep the part that was moved earlier: it is worth more than the data written

@@ -577,7 +577,8 @@ mod tests {
     #[test]
     fn copied_dir_stays_flagged_until_confirmed() {
         let temp = tempfile::tempdir().unwrap();
-        let (dir, copy) = (temp.path().join("a"), temp.path().join("b"));
+        let dir = temp.path().join("a");
+        let copy = temp.path().join("b");
         let history = |dir: &Path| DataDir::open(dir, None).unwrap().history();
         assert_eq!(history(&dir), DataDirHistory { age: 1, copied: false });
         assert_eq!(history(&dir), DataDirHistory { age: 2, copied: false });
@@ -606,7 +607,8 @@ mod tests {
     fn only_the_owner_can_read_the_data_dir() {
         let temp = tempfile::tempdir().unwrap();
         let mode = |dir: &Path| std::fs::metadata(dir).unwrap().permissions().mode() & 0o777;
-        let (new, world_readable) = (temp.path().join("new"), temp.path().join("wide"));
+        let new = temp.path().join("new");
+        let world_readable = temp.path().join("wide");
         drop(DataDir::open(&new, None).unwrap());
         assert_eq!(mode(&new), 0o700);
         std::fs::create_dir(&world_readable).unwrap();

@@ -114,7 +114,9 @@ impl MaintenanceTasks {
         let mut spawn = |name: &'static str,
                          run: fn(&LocalShards, &StopSignal, &Handle)|
          -> Result<(), ReplicationError> {
-            let (local, stop, runtime) = (Arc::clone(local), Arc::clone(&stop), runtime.clone());
+            let local = Arc::clone(local);
+            let stop = Arc::clone(&stop);
+            let runtime = runtime.clone();
             let thread =
                 std::thread::Builder::new().name(name.to_owned()).spawn(move || run(&local, &stop, &runtime));
             threads.push(thread.map_err(ReplicationError::io(name, "start thread"))?);
@@ -209,7 +211,8 @@ impl FlushScheduler {
         let shards = context.running_shards();
         let mut due: Vec<(ShardId, Arc<Group>)> = Vec::new();
         let mut not_due: Vec<(u64, ShardId, Arc<Group>)> = Vec::new();
-        let (mut total, mut series) = (0, 0);
+        let mut total = 0;
+        let mut series = 0;
         for (id, group) in shards {
             let Target::Shard(shard) = group.target() else { continue };
             let stats = shard.flush_stats();
@@ -539,7 +542,8 @@ mod tests {
 
     #[test]
     fn lowest_clock_ignores_forward_jumps() {
-        let (clock, mut lowest) = (MockClock::default(), LowestClock { offset: i64::MAX });
+        let clock = MockClock::default();
+        let mut lowest = LowestClock { offset: i64::MAX };
         let mut read_at = |wall, monotonic| {
             clock.wall.store(wall, Ordering::SeqCst);
             clock.monotonic.store(monotonic, Ordering::SeqCst);

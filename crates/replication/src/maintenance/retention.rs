@@ -85,8 +85,8 @@ impl RetentionTracker {
 
         let limit = cluster.settings.size_limit();
         let in_force = previous.as_ref().map(|state| state.limit.value);
-        let (rules, mut retention) =
-            (agreed_rules(context, cluster), cluster.settings.retention_or_default());
+        let rules = agreed_rules(context, cluster);
+        let mut retention = cluster.settings.retention_or_default();
         if let Some(previous) = previous.as_ref().filter(|previous| {
             rules.is_none() && retention_state::is_longer_retention(previous.retention.value, retention)
         }) {
@@ -167,7 +167,8 @@ impl RetentionTracker {
             }
 
             if floor < current_floor {
-                let (from, to) = (time::format_rfc3339(current_floor), time::format_rfc3339(floor));
+                let from = time::format_rfc3339(current_floor);
+                let to = time::format_rfc3339(floor);
                 tracing::warn!(shard = id.0, %from, %to, "the retention floor was ahead of the cluster's time and settings; lowering it");
             }
             let moved = async {

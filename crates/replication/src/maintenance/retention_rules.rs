@@ -66,7 +66,8 @@ pub(crate) fn expand_rules(rules: &SelectorTable, default: i64) -> Vec<(SeriesSe
 /// Returns the shortest retention that `new` may give a series that `old` keeps for longer, or
 /// `None` if it shortens nothing.
 fn shortest_reduced_retention(old: &SelectorTable, new: &SelectorTable, default: i64) -> Option<i64> {
-    let (old, new) = (expand_rules(old, default), expand_rules(new, default));
+    let old = expand_rules(old, default);
+    let new = expand_rules(new, default);
     let contains =
         |rows: &[(SeriesSelector, i64)], selector: &SeriesSelector| rows.iter().any(|row| row.0 == *selector);
     // The first matching rule applies, so a series cannot pass a selector that it matches in the other list.

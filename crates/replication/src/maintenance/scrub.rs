@@ -77,7 +77,8 @@ pub(crate) fn describe_progress(local: &LocalShards) -> String {
         return String::new();
     }
 
-    let (interval_ms, now) = (nonzero_millis(context.config.scrub_every), context.clock.now_ms());
+    let interval_ms = nonzero_millis(context.config.scrub_every);
+    let now = context.clock.now_ms();
     let parts = list_parts(local);
     let done = parts
         .iter()
@@ -110,7 +111,8 @@ pub(crate) fn start(local: &Arc<LocalShards>) {
 
         while !local.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(MAX_POLL_INTERVAL.min(interval / 20)).await;
-            let (interval_ms, now) = (nonzero_millis(interval), local.context.clock.now_ms());
+            let interval_ms = nonzero_millis(interval);
+            let now = local.context.clock.now_ms();
             // The clock may have been ahead, or the node may have been down for more than an
             // interval.
             last = last.clamp(now.saturating_sub(interval_ms), now);
@@ -156,7 +158,8 @@ async fn scrub_part(local: &Arc<LocalShards>, part: Part) -> Result<(), Failure>
     let (Part::Day(id, _) | Part::State(id)) = part else { return scrub_wal_and_meta(local).await };
     // The replica may have left this node in the meantime.
     let Some(handle) = local.ready_replica(id) else { return Ok(()) };
-    let (context, shard) = (&local.context, &handle.shard);
+    let context = &local.context;
+    let shard = &handle.shard;
     let Part::Day(_, day) = part else { return verify_checksums(context, shard, None).await };
 
     verify_checksums(context, shard, Some(day)).await?;
@@ -257,10 +260,12 @@ mod tests {
             .collect();
         let start = 1_765_000_000_000;
         let mut scrub_counts = vec![0; parts.len()];
-        let (hour, mut busiest) = (3_600_000, 0);
+        let hour = 3_600_000;
+        let mut busiest = 0;
 
         for step in 0..INTERVAL_MS / hour * 2 {
-            let (last, now) = (start + step * hour, start + (step + 1) * hour);
+            let last = start + step * hour;
+            let now = start + (step + 1) * hour;
             let due = parts.iter().enumerate().filter(|(_, part)| part.is_due(INTERVAL_MS, last, now));
             busiest = busiest.max(due.map(|(at, _)| scrub_counts[at] += 1).count());
         }

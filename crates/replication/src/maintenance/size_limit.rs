@@ -134,7 +134,8 @@ impl SizeLimiter {
 /// Estimates the bytes of each local day from `first` on. Also returns the total, which includes
 /// the data that belongs to no day.
 pub(super) fn estimate_day_sizes(local: &LocalShards, first: i64) -> (BTreeMap<i64, u64>, u64) {
-    let (mut days, mut used) = (BTreeMap::new(), 0);
+    let mut days = BTreeMap::new();
+    let mut used = 0;
     for (_, handle) in local.ready_shards() {
         used += handle.shard.state_bytes();
         for day in handle.shard.data_days().into_iter().filter(|day| *day >= first) {

@@ -78,8 +78,8 @@ impl Membership {
             tracing::warn!(%error, "failed to record the replicas of other nodes");
         }
 
-        let (local_replica, member_record) =
-            (self.context.data_dir.identity().meta_replica(), cluster.members.get(&self.context.node));
+        let local_replica = self.context.data_dir.identity().meta_replica();
+        let member_record = cluster.members.get(&self.context.node);
         match member_record.map(|member| member.meta_replica) {
             Some(recorded) if Some(recorded) > local_replica => {
                 let reason = "another process, started from a copy of this data directory, replaced this node; stop one of the \
@@ -214,7 +214,8 @@ pub(crate) async fn follow_meta_state(
     membership: &Arc<Membership>,
     meta: &Arc<Group>,
 ) -> Result<(), ReplicationError> {
-    let (mut applied, table) = (meta.watch_applied(), membership.context.store.meta());
+    let mut applied = meta.watch_applied();
+    let table = membership.context.store.meta();
     let mut seen_changes = None;
     loop {
         // Read the change counter before the state, so that a concurrent change causes another

@@ -36,7 +36,8 @@ fn stateless_removal_reason(membership: &Membership, hello: &Hello) -> Option<St
         claims_membership && !hello.from.is_storage_node() && !cluster.members.contains_key(&hello.from.node)
     })?;
     membership.context.meta.load().as_ref()?.leader_term()?;
-    let (name, cluster) = (&hello.from.name, &cluster.name);
+    let name = &hello.from.name;
+    let cluster = &cluster.name;
     Some(format!(
         "cluster {cluster:?} has forgotten this node, {name}, which was unreachable for too long or was replaced: it must be \
          restarted"
@@ -141,7 +142,8 @@ pub(crate) async fn handle_join(
             // This incarnation has already joined, through this member or another, and has made no
             // promises yet.
             (Some(member), _) if member.facts.life == facts.life => {
-                let (meta_replica, members) = (member.meta_replica, cluster.members.clone());
+                let meta_replica = member.meta_replica;
+                let members = cluster.members.clone();
                 return Ok(Response::Joined { cluster_id: cluster.id, meta_replica, members });
             }
             (Some(_), _) => match context
@@ -204,7 +206,8 @@ async fn check_replacement_allowed(
     is_requested: bool,
 ) -> Result<(), String> {
     let Some(member) = cluster.members.get(&lost) else { return Err(format!("there is no node {lost}")) };
-    let (name, address) = (&member.name, &member.address);
+    let name = &member.name;
+    let address = &member.address;
 
     // A stateless node has no data to lose.
     if member.is_storage_node() && !is_requested && !cluster.lost.contains(&lost) {

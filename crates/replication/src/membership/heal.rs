@@ -141,7 +141,8 @@ pub(crate) fn start(membership: &Arc<Membership>) {
 }
 
 async fn repair_corruption(membership: &Arc<Membership>) {
-    let (context, local) = (&membership.context, &membership.local);
+    let context = &membership.context;
+    let local = &membership.local;
     let Some(cluster) = context.cluster.load_full() else { return };
     for (_, group) in context.running_shards() {
         if let Target::Shard(shard) = group.target() {
@@ -363,7 +364,8 @@ pub(super) async fn renew_corrupt_replicas(
     *membership.rebuild_reason.lock() = Some(format!("data of this node was corrupt ({corruption})"));
     membership.known_addresses.lock().extend(context.data_dir.known_peers().addresses);
 
-    let (candidate, facts) = (context.local_candidate(), context.node_facts());
+    let candidate = context.local_candidate();
+    let facts = context.node_facts();
     let request = Request::Renew { candidate, facts, meta_replica, is_corrupt: true };
     let mut blocker = "no other node has responded yet".to_owned();
 

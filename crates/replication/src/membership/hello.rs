@@ -79,7 +79,8 @@ impl Membership {
         let requests = addresses
             .iter()
             .map(|address| self.context.send_request_to_address(address, &hello, RPC_TIMEOUT));
-        let (mut rejections, mut errors) = (Vec::new(), Vec::new());
+        let mut rejections = Vec::new();
+        let mut errors = Vec::new();
         for (address, response) in addresses.iter().zip(join_all(requests).await) {
             match response {
                 Ok(Response::Hello(hello)) => self.handle_hello_response(hello, address),

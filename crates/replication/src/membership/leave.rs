@@ -59,7 +59,8 @@ async fn close_and_delete_replica(
     shard: ShardId,
     replica: ReplicaId,
 ) -> Result<(), Failure> {
-    let (context, local) = (&membership.context, &membership.local);
+    let context = &membership.context;
+    let local = &membership.local;
     local.shards.write().remove(&shard);
     let running = context.groups.read().get(&replica.0).cloned();
     if let Some(group) = running {
@@ -68,7 +69,8 @@ async fn close_and_delete_replica(
         group.stop_and_drain(&context.raft.pool).await;
     }
 
-    let (store, name) = (Arc::clone(&context.store), context.local_node.name.clone());
+    let store = Arc::clone(&context.store);
+    let name = context.local_node.name.clone();
     let removed = context.raft.pool.run_blocking(move || {
         store.meta().flush()?;
         store.remove_replica(

@@ -56,7 +56,8 @@ pub(crate) fn operator_notes(membership: &Membership) -> Vec<String> {
     }
     notes.extend(placement_report::placement_notes(&membership.local, &cluster));
 
-    let (factor, nodes) = (cluster.settings.replication_factor(), cluster.placement_sites().len());
+    let factor = cluster.settings.replication_factor();
+    let nodes = cluster.placement_sites().len();
     let possible = context.config.replication_factor.filter(|flag| (3..=nodes).contains(flag)).unwrap_or(3);
     if factor < possible && possible <= nodes {
         let risk = if factor == 1 { ", so the loss of any node loses data" } else { "" };

@@ -194,7 +194,8 @@ pub(super) async fn verify_data_dir(
         membership.exchange_hellos().await;
     }
 
-    let (mut meta_index, mut records) = (membership.context.store.meta().applied_mark().0.0, BTreeMap::new());
+    let mut meta_index = membership.context.store.meta().applied_mark().0.0;
+    let mut records = BTreeMap::new();
     while !membership.should_stop() {
         match fetch_peer_records(membership, &local, &members, &mut records).await {
             Some(newest) if newest.at >= meta_index => {

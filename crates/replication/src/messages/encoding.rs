@@ -118,7 +118,9 @@ impl Reader<'_> {
 
     pub(super) fn read_candidate(&mut self) -> Option<Candidate> {
         let node = NodeId(self.read_u64()?);
-        let (name, zone, address) = (self.read_string()?, self.read_string()?, self.read_string()?);
+        let name = self.read_string()?;
+        let zone = self.read_string()?;
+        let address = self.read_string()?;
         let mut settings = BTreeMap::new();
         for _ in 0..self.read_u64()? {
             settings.insert(self.read_string()?, self.read_string()?);
@@ -135,16 +137,20 @@ impl Reader<'_> {
     }
 
     pub(super) fn read_node_facts(&mut self) -> Option<NodeFacts> {
-        let (age, incarnation) = (self.read_u64()?, self.read_u64()?);
+        let age = self.read_u64()?;
+        let incarnation = self.read_u64()?;
         Some(NodeFacts { age, life: incarnation, certificate_until: self.read_u64()?.cast_signed() })
     }
 
     pub(super) fn read_peer_record(&mut self) -> Option<PeerRecord> {
-        let (meta_index, age, is_unconfirmed) = (self.read_u64()?, self.read_u64()?, self.read_u8()? != 0);
+        let meta_index = self.read_u64()?;
+        let age = self.read_u64()?;
+        let is_unconfirmed = self.read_u8()? != 0;
         let members = self.read_members()?;
         let mut replicas = Vec::new();
         for _ in 0..self.read_u64()? {
-            let (replica, leader_term) = (self.read_u64()?, self.read_u64()?);
+            let replica = self.read_u64()?;
+            let leader_term = self.read_u64()?;
             replicas.push(ReplicaRecord {
                 replica,
                 leads: leader_term,
@@ -157,7 +163,8 @@ impl Reader<'_> {
 
     pub(super) fn read_hello(&mut self) -> Option<Hello> {
         let from = self.read_candidate()?;
-        let (phase, cluster_id) = (self.read_u8()?, self.read_u64()?);
+        let phase = self.read_u8()?;
+        let cluster_id = self.read_u64()?;
         let phase = match phase {
             0 => Phase::Empty,
             1 => Phase::Forming { cluster_id },
@@ -184,7 +191,8 @@ impl Reader<'_> {
 
     pub(super) fn read_deletion(&mut self) -> Option<Deletion> {
         let tenant = TenantId::new(&self.read_string()?).ok()?;
-        let (after, until) = (self.read_u64()?.cast_signed(), self.read_u64()?.cast_signed());
+        let after = self.read_u64()?.cast_signed();
+        let until = self.read_u64()?.cast_signed();
 
         let mut selectors = Vec::new();
         for _ in 0..self.read_u64()? {
@@ -207,7 +215,8 @@ impl Reader<'_> {
     }
 
     pub(super) fn read_replacement(&mut self) -> Option<Replacement> {
-        let (id, tenant) = (self.read_u64()?, TenantId::new(&self.read_string()?).ok()?);
+        let id = self.read_u64()?;
+        let tenant = TenantId::new(&self.read_string()?).ok()?;
         let range =
             TimeRange { after: self.read_u64()?.cast_signed(), until: self.read_u64()?.cast_signed() };
         let series = (0..self.read_u64()?).map(|_| Labels::from_canonical(self.read_bytes()?).ok());

@@ -184,7 +184,8 @@ impl Request {
             let request = match input.read_u8()? {
                 1 => Self::Hello(input.read_hello()?),
                 2 => {
-                    let (cluster_id, initiator) = (input.read_u64()?, NodeId(input.read_u64()?));
+                    let cluster_id = input.read_u64()?;
+                    let initiator = NodeId(input.read_u64()?);
                     Self::Bootstrap(BootstrapAgreement {
                         cluster_id,
                         initiator,
@@ -208,7 +209,9 @@ impl Request {
                 8 => {
                     let mut groups = Vec::new();
                     for _ in 0..input.read_u64()? {
-                        let (replica, term, last) = (input.read_u64()?, input.read_u64()?, input.read_u64()?);
+                        let replica = input.read_u64()?;
+                        let term = input.read_u64()?;
+                        let last = input.read_u64()?;
                         groups.push(HibernationRequest { replica, term, last_index: last });
                     }
                     Self::Hibernate(groups)
@@ -224,7 +227,8 @@ impl Request {
                 10 => {
                     let mut replicas = Vec::new();
                     for _ in 0..input.read_u64()? {
-                        let (replica, index) = (input.read_u64()?, input.read_u64()?);
+                        let replica = input.read_u64()?;
+                        let index = input.read_u64()?;
                         let verdict = match input.read_u8()? {
                             0 => Verdict::Alike,
                             1 => Verdict::Undecided,
@@ -251,7 +255,8 @@ impl Request {
                 },
                 23 => Self::EndReplacement { shard: input.read_shard_id()?, id: input.read_u64()? },
                 16 => {
-                    let (shard, epoch) = (input.read_shard_id()?, input.read_u64()?);
+                    let shard = input.read_shard_id()?;
+                    let epoch = input.read_u64()?;
                     let from = input.read_u64()?.cast_signed();
                     let buckets = input.read_u64_list()?.into_iter().map(|bucket| u16::try_from(bucket).ok());
                     Self::Fence {

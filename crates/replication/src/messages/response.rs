@@ -160,9 +160,11 @@ impl Response {
             16 => {
                 let mut digests = Vec::new();
                 for _ in 0..input.read_u64()? {
-                    let (replica, day) = (input.read_u64()?, input.read_u64()?.cast_signed());
+                    let replica = input.read_u64()?;
+                    let day = input.read_u64()?.cast_signed();
                     let hash = input.read_u64()?;
-                    let (from, until) = (LogIndex(input.read_u64()?), LogIndex(input.read_u64()?));
+                    let from = LogIndex(input.read_u64()?);
+                    let until = LogIndex(input.read_u64()?);
                     digests.push((replica, day, Digest { hash, from, until }));
                 }
                 Self::Digests(digests)

@@ -113,7 +113,9 @@ impl NodeStatus {
 
         let mut status = Self::default();
         while input.expect_end().is_none() {
-            let (replica, applied, committed) = (input.read_u64()?, input.read_u64()?, input.read_u64()?);
+            let replica = input.read_u64()?;
+            let applied = input.read_u64()?;
+            let committed = input.read_u64()?;
             let flags = input.read_u8()?;
             if flags == REACHABLE_NODE {
                 status

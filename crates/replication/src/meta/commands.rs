@@ -150,7 +150,8 @@ pub(crate) fn take_over_replicas(
 /// unknown or leaving.
 pub(crate) fn renew_replica(cluster: &Cluster, shard: ShardId, replica: ReplicaId) -> Option<Command> {
     let placed = *cluster.replicas.get(&shard)?.get(&replica).filter(|placed| !placed.leaving)?;
-    let (old_key, next_replica) = (replica_key(shard, replica), cluster.next_replica);
+    let old_key = replica_key(shard, replica);
+    let next_replica = cluster.next_replica;
     let new_record =
         encode_placed_replica(PlacedReplica { node: placed.node, is_initial: false, leaving: false });
     Some(Command {
@@ -325,7 +326,8 @@ fn expect_no_new_replicas(cluster: &Cluster) -> (Vec<u8>, Option<Vec<u8>>) {
 /// Use it only for shards that have had a leader, because it forgets which replicas were the
 /// initial ones.
 pub(crate) fn start_replica_changes(cluster: &Cluster, changes: &[ReplicaChange]) -> Option<Command> {
-    let (mut expect, mut writes) = (vec![expect_no_new_replicas(cluster)], Vec::new());
+    let mut expect = vec![expect_no_new_replicas(cluster)];
+    let mut writes = Vec::new();
     let shards: BTreeSet<ShardId> = changes.iter().map(|change| change.shard).collect();
     for shard in shards {
         for (replica, placed) in cluster.replicas.get(&shard)? {

@@ -164,7 +164,8 @@ impl Cluster {
         changes: &[(String, String)],
     ) -> Result<ClusterSettings, SettingError> {
         let new = self.settings.with_changes(changes)?;
-        let (factor, members) = (new.replication_factor(), self.placement_sites().len());
+        let factor = new.replication_factor();
+        let members = self.placement_sites().len();
         if factor != self.settings.replication_factor() && factor > members {
             return Err(SettingError::TooFewNodes { factor, members });
         }
@@ -294,7 +295,8 @@ fn parse_cluster(pairs: &BTreeMap<Vec<u8>, Vec<u8>>) -> Result<Option<Cluster>, 
         });
         nodes.collect::<Result<BTreeMap<_, _>, ReplicationError>>()
     };
-    let (removed, lost) = (named_nodes("removed/")?, named_nodes("lost/")?.into_keys().collect());
+    let removed = named_nodes("removed/")?;
+    let lost = named_nodes("lost/")?.into_keys().collect();
     let drained = named_nodes("drained/")?.into_keys().collect();
 
     let mut replicas: BTreeMap<ShardId, BTreeMap<ReplicaId, PlacedReplica>> = BTreeMap::new();

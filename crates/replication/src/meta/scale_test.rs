@@ -72,10 +72,11 @@ fn max_percent_of_mean(loads: impl Iterator<Item = f64>) -> u64 {
 
 /// Returns the shard of each target, and the number of series in each bucket.
 fn place_targets(cluster: &Cluster) -> (Vec<ShardId>, Vec<u64>) {
-    let (tenant, mut buckets) = (TenantId::anonymous(), vec![0; topology::buckets::BUCKETS]);
+    let tenant = TenantId::anonymous();
+    let mut buckets = vec![0; topology::buckets::BUCKETS];
     let shards = (0..TARGETS).map(|n| {
-        let (job, instance) =
-            (format!("job-{}", n / 1000), format!("10.{}.{}.{}:9100", n >> 16, n >> 8 & 255, n & 255));
+        let job = format!("job-{}", n / 1000);
+        let instance = format!("10.{}.{}.{}:9100", n >> 16, n >> 8 & 255, n & 255);
         let labels = Labels::from_pairs([("instance", instance.as_str()), ("job", job.as_str())]).unwrap();
         let key = topology::placement::placement_key(&tenant, &labels);
         buckets[usize::from(topology::buckets::bucket_of_key(key))] += SERIES_PER_TARGET;
@@ -99,7 +100,8 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
         StoreConfig::default(),
         &mut prometheus_client::registry::Registry::default(),
     );
-    let (store, mut index) = (store.unwrap(), 0);
+    let store = store.unwrap();
+    let mut index = 0;
     let mut apply_command = |command: &Command| {
         index += 1;
         assert!(apply_command(store.meta(), LogIndex(index), &command.encode(), b"mark").unwrap());
@@ -135,7 +137,8 @@ fn compute_cost_table(size: &ClusterSize) -> Vec<(&'static str, String)> {
     // Add a node.
     let mut joined = balanced.clone();
     joined.nodes.insert(NodeId(1), (Site { node: NodeId(1), zone: "zone-1".into() }, NodeCapacity::Open));
-    let (mut planned, mut started) = (Vec::new(), Vec::new());
+    let mut planned = Vec::new();
+    let mut started = Vec::new();
     rows.push((
         "one more node: first moves are found in",
         format_ms(measure(&mut || started = joined.clone().start_changes(true))),

@@ -35,7 +35,8 @@ fn open_meta_table() -> (tempfile::TempDir, std::sync::Arc<storage::Store>, impl
     let dir = tempfile::tempdir().unwrap();
     let mut registry = prometheus_client::registry::Registry::default();
     let store = storage::Store::open(dir.path(), storage::StoreConfig::default(), &mut registry).unwrap();
-    let (target, mut index) = (std::sync::Arc::clone(&store), 0);
+    let target = std::sync::Arc::clone(&store);
+    let mut index = 0;
     let run = move |command: &Command| {
         index += 1;
         apply_command(target.meta(), LogIndex(index), &command.encode(), b"mark").unwrap()
@@ -337,7 +338,9 @@ fn only_the_third_storage_node_raises_an_unpinned_replication_factor() {
             BTreeMap::new(),
         )
     };
-    let (auto, pinned, older) = (node_config(true, None), node_config(true, Some(1)), BTreeMap::new());
+    let auto = node_config(true, None);
+    let pinned = node_config(true, Some(1));
+    let older = BTreeMap::new();
 
     for (count, existing, joining, expected) in [
         (2, &auto, &auto, 3),
@@ -354,7 +357,9 @@ fn only_the_third_storage_node_raises_an_unpinned_replication_factor() {
         members.values_mut().for_each(|member| member.own = existing.clone());
         assert!(run(&bootstrap_command(&members, &settings_with_factor("1"))));
 
-        let (name, zone, address) = ("new".into(), String::new(), "h:1".into());
+        let name = "new".into();
+        let zone = String::new();
+        let address = "h:1".into();
         let candidate = Candidate { node: NodeId(1), name, zone, address, own: joining.clone() };
         assert!(run(&add_member(
             &read_cluster(store.meta()).unwrap().unwrap(),

@@ -66,7 +66,8 @@ pub(crate) fn spawn_connectivity_checks(local: &Arc<LocalShards>) {
 
     let monitor = Arc::clone(local);
     local.context.raft.data_runtime.spawn(async move {
-        let (mut worse_streak, mut all_links_up) = (0, true);
+        let mut worse_streak = 0;
+        let mut all_links_up = true;
         while !monitor.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(timeouts.rpc_timeout * if all_links_up { HEALTHY_INTERVAL_FACTOR } else { 1 })
                 .await;

@@ -26,7 +26,8 @@ use crate::raft::hibernate::{HibernationRequest, Position};
 /// Spawns the tasks that hibernate and wake this node's groups until the node stops.
 pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
     // Both tasks run on Raft's control runtime, which never waits behind data traffic.
-    let (request_context, wake_context) = (Arc::clone(context), Arc::clone(context));
+    let request_context = Arc::clone(context);
+    let wake_context = Arc::clone(context);
     context.raft.control_runtime.spawn(async move {
         let mut idle_since = HashMap::new();
         while !request_context.stopping.load(Ordering::Relaxed) {
@@ -39,7 +40,8 @@ pub(crate) fn spawn_hibernation_tasks(context: &Arc<Context>) {
         while !wake_context.stopping.load(Ordering::Relaxed) {
             let now = Instant::now();
             // A hibernation that begins meanwhile lasts longer than one heartbeat interval.
-            let (mut hibernating, mut next_check) = (0, now + wake_context.raft.timeouts.heartbeat);
+            let mut hibernating = 0;
+            let mut next_check = now + wake_context.raft.timeouts.heartbeat;
             for until in wake_context.groups.read().values().filter_map(|group| group.wake_if_expired(now)) {
                 (hibernating, next_check) = (hibernating + 1, next_check.min(until));
             }

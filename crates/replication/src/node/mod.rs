@@ -109,7 +109,8 @@ impl NodeParts {
             &coordination::Coordinator(Arc::downgrade(&coordinator)),
         );
 
-        let (task_clock, task_coordinator) = (Arc::clone(&agreed_clock), Arc::clone(&coordinator));
+        let task_clock = Arc::clone(&agreed_clock);
+        let task_coordinator = Arc::clone(&coordinator);
         let start_tasks = move |membership: &Arc<Membership>| {
             let Membership { context, local, .. } = &**membership;
             reconcile::spawn_reconciler(local);

@@ -31,8 +31,8 @@ impl Operator {
     /// Fails while `node` has queued samples that no other node would send. Succeeds if the node
     /// does not respond, because it cannot be waited for.
     pub async fn check_remote_write_drained(&self, node: &str, advice: &str) -> Result<(), Failure> {
-        let (id, coordinator) =
-            (self.0.parts.context.cluster_state()?.resolve_member(node)?, self.0.coordinator());
+        let id = self.0.parts.context.cluster_state()?.resolve_member(node)?;
+        let coordinator = self.0.coordinator();
         let timed_out = |_| Err(Failure::unavailable("no response in time", RETRY_AFTER));
         let request = tokio::time::timeout(
             QUEUE_TIMEOUT,

@@ -41,7 +41,8 @@ pub(crate) fn spawn_reconciler(local: &Arc<LocalShards>) {
     let local = Arc::clone(local);
     local.context.raft.data_runtime.clone().spawn(async move {
         let mut last_balanced = local.context.clock.monotonic_time();
-        let (mut unreachable_rounds, mut mover) = (BTreeMap::new(), Mover::default());
+        let mut unreachable_rounds = BTreeMap::new();
+        let mut mover = Mover::default();
         while !local.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if local.context.log.fatal_error().is_some() {
@@ -152,8 +153,8 @@ fn voters(cluster: &Cluster, current_voters: &BTreeSet<NodeId>) -> BTreeSet<Node
     let all_sites = cluster.placement_sites();
     let live_sites: Vec<_> =
         all_sites.iter().filter(|site| !cluster.lost.contains(&site.node)).cloned().collect();
-    let (from_all, from_live) =
-        (meta_voters(&all_sites, current_voters), meta_voters(&live_sites, current_voters));
+    let from_all = meta_voters(&all_sites, current_voters);
+    let from_live = meta_voters(&live_sites, current_voters);
     if from_live.len() < from_all.len() { from_all } else { from_live }
 }
 
@@ -253,7 +254,8 @@ async fn balance_leadership(local: &LocalShards) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let (mut led, mut load) = (BTreeMap::new(), BTreeMap::new());
+    let mut led = BTreeMap::new();
+    let mut load = BTreeMap::new();
     for (shard, group) in context.running_shards() {
         let Some((_, leader)) = group.known_leader() else { return Ok(()) };
         *load.entry(leader).or_insert(0) += 1;
@@ -273,7 +275,8 @@ async fn balance_leadership(local: &LocalShards) -> Result<(), Failure> {
         return Ok(());
     }
 
-    let (mut load, mut eligible) = (BTreeMap::new(), BTreeSet::new());
+    let mut load = BTreeMap::new();
+    let mut eligible = BTreeSet::new();
     let cluster = context.cluster.load_full();
     for (node, status) in local.request_all_statuses().await {
         for (shard, id, placed) in cluster.iter().flat_map(|cluster| cluster.replicas_on(node)) {

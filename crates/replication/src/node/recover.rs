@@ -71,8 +71,8 @@ impl Replication {
             names.sort_unstable();
             names.join(", ")
         };
-        let (own_name, other_names) =
-            (names(&|node| *node == identity.node), names(&|node| *node != identity.node));
+        let own_name = names(&|node| *node == identity.node);
+        let other_names = names(&|node| *node != identity.node);
 
         report.insert(
             0,
@@ -119,7 +119,8 @@ fn replay_shards(
 
     let local_replicas: BTreeMap<ShardId, ReplicaId> =
         cluster.replicas_on(identity.node).into_iter().map(|(shard, replica, _)| (shard, replica)).collect();
-    let (mut report, mut survivors) = (Vec::new(), Vec::new());
+    let mut report = Vec::new();
+    let mut survivors = Vec::new();
     for shard in cluster.map.all_shards() {
         let mut survivor = RecoveredShard { shard, replica: None };
         if let Some(replica) = local_replicas.get(&shard) {
@@ -198,9 +199,12 @@ fn create_single_node_cluster(
     meta_replica: u64,
     data_dir: &DataDir,
 ) -> Result<(), ReplicationError> {
-    let (node, cluster_id) = (NodeId(random_id()), random_id());
+    let node = NodeId(random_id());
+    let cluster_id = random_id();
     let mut next_replica = cluster.next_replica;
-    let (mut replicas, mut log_starts, mut shards) = (BTreeMap::new(), Vec::new(), Vec::new());
+    let mut replicas = BTreeMap::new();
+    let mut log_starts = Vec::new();
+    let mut shards = Vec::new();
     for RecoveredShard { shard, replica } in survivors {
         let Some(replica) = replica else {
             replicas.insert(shard, ReplicaId(next_replica));

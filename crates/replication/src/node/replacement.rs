@@ -23,7 +23,8 @@ impl Replication {
         range: TimeRange,
         write: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        let (local, id) = (&self.parts.local, random_id());
+        let local = &self.parts.local;
+        let id = random_id();
         let replacement = Replacement { id, tenant: tenant.clone(), series, range };
         execute_on_leader(local, shard, &Request::BeginReplacement { shard, replacement }).await?;
         let written = write.await?;

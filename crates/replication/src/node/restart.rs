@@ -189,7 +189,8 @@ pub(super) async fn restart_replica(
 
     match old.target().clone() {
         Target::Shard(shard) => {
-            let (id, replica) = (shard.id(), ReplicaId(group_id.0));
+            let id = shard.id();
+            let replica = ReplicaId(group_id.0);
             let reloaded = membership.context.raft.pool.run_blocking(move || shard.reload(replica)).await;
             reloaded.map_err(failed)??;
             let (group, opened) = start_replica(&membership.local, id, replica, None).await?;
@@ -209,7 +210,8 @@ pub(super) async fn restart_replica(
             });
         }
         Target::Meta(store) => {
-            let (replica, context) = (ReplicaId(group_id.0), Arc::clone(&membership.context));
+            let replica = ReplicaId(group_id.0);
+            let context = Arc::clone(&membership.context);
             let finish =
                 move || catch_up::finish_interrupted_install(&context, storage::Subject::Meta, replica);
             membership.context.raft.pool.run_blocking(finish).await.map_err(failed)??;
@@ -254,7 +256,8 @@ fn suspend_campaigning(context: &Context, group: &Arc<Group>, delay_election: bo
         return;
     }
     group.raft().runtime_config().elect(false);
-    let (group, delay) = (Arc::clone(group), context.raft.timeouts.heartbeat * ELECTION_BACKOFF_HEARTBEATS);
+    let group = Arc::clone(group);
+    let delay = context.raft.timeouts.heartbeat * ELECTION_BACKOFF_HEARTBEATS;
     context.raft.data_runtime.spawn(async move {
         tokio::time::sleep(delay).await;
         group.raft().runtime_config().elect(true);

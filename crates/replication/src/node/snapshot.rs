@@ -46,7 +46,8 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
     let cluster = context.cluster_state()?;
     let shards = cluster.map.all_shards();
     let reads = shards.iter().map(|shard| async move { (*shard, local.read_index(*shard).await) });
-    let (mut read_indexes, mut errors) = (Vec::new(), Vec::new());
+    let mut read_indexes = Vec::new();
+    let mut errors = Vec::new();
     for (shard, index) in join_all(reads.collect::<Vec<_>>()).await {
         match index {
             Ok(index) => read_indexes.push((shard, index)),
@@ -64,7 +65,8 @@ pub(super) async fn create_snapshot(parts: &NodeParts) -> Result<String, Failure
     let snapshots_dir = context.data_dir.snapshots_dir();
     remove_partial_snapshots(&snapshots_dir)?;
 
-    let (partial_dir, final_dir) = (snapshots_dir.join(format!("{name}.part")), snapshots_dir.join(&name));
+    let partial_dir = snapshots_dir.join(format!("{name}.part"));
+    let final_dir = snapshots_dir.join(&name);
     let result = build_snapshot(local, cluster, read_indexes, &partial_dir).await.and_then(|()| {
         std::fs::rename(&partial_dir, &final_dir)
             .and_then(|()| File::open(&snapshots_dir)?.sync_all())
@@ -86,7 +88,8 @@ async fn build_snapshot(
     read_indexes: Vec<(ShardId, LogIndex)>,
     partial_dir: &Path,
 ) -> Result<(), Failure> {
-    let (mut locations, mut remote_shards) = (BTreeMap::new(), Vec::new());
+    let mut locations = BTreeMap::new();
+    let mut remote_shards = Vec::new();
     for (shard, index) in read_indexes {
         // The local replica may need a moment to apply the read index.
         let caught_up = match local.ready_replica(shard) {
@@ -120,7 +123,8 @@ async fn build_snapshot(
         locations.insert(shard, ShardLocation::Fetched(fetch_shard_state(local, shard, index, &dir).await?));
     }
 
-    let (task_local, dir) = (Arc::clone(local), partial_dir.to_path_buf());
+    let task_local = Arc::clone(local);
+    let dir = partial_dir.to_path_buf();
     let copied = local.context.raft.pool.run_blocking(move || {
         task_local.flush_all()?;
         write_snapshot_dir(&task_local.context, &cluster, locations, &dir)?;

@@ -51,7 +51,8 @@ pub(crate) struct ApplyPool {
 
 impl ApplyPool {
     pub(crate) fn start(threads: usize) -> Result<Arc<Self>, ReplicationError> {
-        let (mut senders, mut handles) = (Vec::new(), Vec::new());
+        let mut senders = Vec::new();
+        let mut handles = Vec::new();
         for number in 0..threads.max(1) {
             let (sender, receiver) = channel();
             let thread = std::thread::Builder::new()

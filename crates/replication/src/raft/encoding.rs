@@ -39,7 +39,8 @@ impl Writer {
 impl Reader<'_> {
     fn log_id(&mut self) -> Option<Option<RaftLogId>> {
         let is_present = self.read_u8()? != 0;
-        let (term, index) = (self.read_u64()?, self.read_u64()?);
+        let term = self.read_u64()?;
+        let index = self.read_u64()?;
         Some(is_present.then(|| log_id(term, index)))
     }
 

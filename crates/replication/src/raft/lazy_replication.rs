@@ -38,7 +38,8 @@ impl LazyReplication {
     /// `first_index`. Call it before Raft sees the acknowledgement.
     pub(crate) fn record_append(&self, replica: u64, first_index: u64, entries: usize, bytes: usize) {
         let was_needed = self.applied.borrow().as_ref().is_none_or(|applied| applied.index() < first_index);
-        let (mut delayed, now) = (self.delayed.lock(), Instant::now());
+        let mut delayed = self.delayed.lock();
+        let now = Instant::now();
         if delayed.is_none_or(|(other, until)| other == replica || until <= now) {
             *delayed = (!was_needed && entries < FULL_APPEND.0 && bytes < FULL_APPEND.1)
                 .then_some((replica, now + APPEND_DELAY));

@@ -161,7 +161,8 @@ impl RaftNetworkV2<Types> for Connection {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        let (lazy_replication, to) = (Arc::clone(&self.network.lazy_replication), self.to);
+        let lazy_replication = Arc::clone(&self.network.lazy_replication);
+        let to = self.to;
         // The request that is pulled after the delay holds all entries that arrived meanwhile.
         // Heartbeats use separate streams.
         let paced = futures::stream::unfold(
@@ -183,7 +184,8 @@ impl RaftNetworkV2<Types> for Connection {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        let (at_log_start, has_entries) = (request.prev_log_id.is_none(), !request.entries.is_empty());
+        let at_log_start = request.prev_log_id.is_none();
+        let has_entries = !request.entries.is_empty();
         if has_entries
             && self
                 .network
@@ -196,8 +198,8 @@ impl RaftNetworkV2<Types> for Connection {
         }
 
         let first_index = request.prev_log_id.as_ref().map_or(0, |previous| previous.index() + 1);
-        let (entries, bytes) =
-            (request.entries.len(), request.entries.iter().map(wire::estimate_entry_size).sum::<usize>());
+        let entries = request.entries.len();
+        let bytes = request.entries.iter().map(wire::estimate_entry_size).sum::<usize>();
         if !has_entries {
             // A linearizable read begins with heartbeats.
             self.network.lazy_replication.cancel_delay();
@@ -312,7 +314,8 @@ pub(super) mod tests {
         let entries =
             (1..=entries).map(|n| RaftEntry::new(log_id(1, prev + n), EntryPayload::Blank)).collect();
         let vote = RaftVote::new_committed(1, 1);
-        let (prev_log_id, leader_commit) = (Some(log_id(1, prev)), Some(log_id(1, committed)));
+        let prev_log_id = Some(log_id(1, prev));
+        let leader_commit = Some(log_id(1, committed));
         AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }
     }
 

@@ -153,7 +153,8 @@ impl Reader {
     }
 
     fn read_vote(&mut self) -> Result<RaftVote> {
-        let (term, node) = (self.read_u64()?, self.read_u64()?);
+        let term = self.read_u64()?;
+        let node = self.read_u64()?;
         Ok(if self.read_bool()? { RaftVote::new_committed(term, node) } else { RaftVote::new(term, node) })
     }
 
@@ -218,7 +219,8 @@ impl Message {
         let message = match kind {
             APPEND => {
                 let vote = reader.read_vote()?;
-                let (prev_log_id, leader_commit) = (reader.read_log_id()?, reader.read_log_id()?);
+                let prev_log_id = reader.read_log_id()?;
+                let leader_commit = reader.read_log_id()?;
                 let count = reader.read_u64()?;
                 // An encoded entry takes at least 25 bytes.
                 if count > reader.0.len() as u64 / 25 {
@@ -250,7 +252,8 @@ impl Message {
             )),
             SNAPSHOT => {
                 let vote = reader.read_vote()?;
-                let (last_log_id, membership_log_id) = (reader.read_log_id()?, reader.read_log_id()?);
+                let last_log_id = reader.read_log_id()?;
+                let membership_log_id = reader.read_log_id()?;
                 let membership = decode_membership(&reader.read_bytes()?);
                 let membership = membership.ok_or(Malformed("failed to decode a membership"))?;
                 let last_membership = StoredMembership::new(membership_log_id, membership);
@@ -344,7 +347,8 @@ impl RaftResponse {
                 _ => return Err(Malformed("unknown response to an append")),
             }),
             VOTE => {
-                let (vote, granted) = (reader.read_vote()?, reader.read_bool()?);
+                let vote = reader.read_vote()?;
+                let granted = reader.read_bool()?;
                 Self::Vote(VoteResponse::new(vote, reader.read_log_id()?, granted))
             }
             TRANSFER => Self::Transfer(match reader.read_u8()? {

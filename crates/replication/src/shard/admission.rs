@@ -119,9 +119,11 @@ fn without_samples_of(batch: &ShardBatch, positions: &[usize]) -> (ShardBatch, O
     let mut kept = batch.clone();
     (kept.samples, kept.starts, kept.histograms, kept.histogram_starts) = Default::default();
 
-    let (mut start, mut first_timestamp) = ((0, 0), None);
+    let mut start = (0, 0);
+    let mut first_timestamp = None;
     for (position, end) in kept.ends.iter_mut().enumerate() {
-        let (float_range, histogram_range) = (start.0..end.0 as usize, start.1..end.1 as usize);
+        let float_range = start.0..end.0 as usize;
+        let histogram_range = start.1..end.1 as usize;
         start = (float_range.end, histogram_range.end);
         let samples = batch.samples.get(float_range.clone()).unwrap_or_default();
         let histograms = batch.histograms.get(histogram_range.clone()).unwrap_or_default();

@@ -60,7 +60,8 @@ pub(crate) fn finish_interrupted_install(
     }
 
     tracing::info!(replica = replica.0, "completing the installation of fetched state");
-    let (store, log) = (Arc::clone(&context.store), Arc::clone(&context.log));
+    let store = Arc::clone(&context.store);
+    let log = Arc::clone(&context.log);
     FetchedSnapshot { store, log, subject, replica, incoming }.install()
 }
 
@@ -134,7 +135,8 @@ pub(crate) async fn fetch_and_install_snapshot(
 
     let mark = snapshot_mark(&incoming)?.unwrap_or_default();
     let meta = SnapshotMeta { last_log_id: mark.last, last_membership: mark.membership };
-    let (store, log) = (Arc::clone(&local.context.store), Arc::clone(&local.context.log));
+    let store = Arc::clone(&local.context.store);
+    let log = Arc::clone(&local.context.log);
     let fetched = FetchedSnapshot { store, log, subject, replica, incoming };
     let snapshot = Snapshot { meta, snapshot: VirtualSnapshot(Some(fetched)) };
     let installed = group.raft().install_full_snapshot(vote, snapshot).await;
@@ -180,7 +182,8 @@ async fn fetch_pieces(
     from: NodeId,
 ) -> Result<IncomingState, Failure> {
     let started = context.clock.monotonic_time();
-    let (dir, store) = (dir.to_path_buf(), Arc::clone(&context.store));
+    let dir = dir.to_path_buf();
+    let store = Arc::clone(&context.store);
     let pool = &context.raft.pool;
     let opened = pool.run_blocking(move || {
         let mut incoming = IncomingState::open(&dir, subject)?;
@@ -192,7 +195,8 @@ async fn fetch_pieces(
     });
     let mut incoming = opened.await??;
 
-    let (mut piece_count, mut bytes) = (0_u64, 0_u64);
+    let mut piece_count = 0_u64;
+    let mut bytes = 0_u64;
     let mut parts = context
         .peers
         .fetch_snapshot(from, encode_snapshot_request(subject, &incoming.staged_hashes()), PIECE_TIMEOUT)

@@ -37,7 +37,8 @@ pub(crate) async fn transfer_leadership(
         return Ok(Response::Done);
     }
 
-    let (membership, name) = (group.membership(), local.context.node_name(to));
+    let membership = group.membership();
+    let name = local.context.node_name(to);
     let target =
         membership.voter_ids().find(|id| membership.get_node(id).is_some_and(|peer| peer.node == to.0));
     let Some(target) = target else {

@@ -207,7 +207,9 @@ pub(crate) async fn quarantine_replica(
     shard: &Arc<Shard>,
     record: QuarantineRecord,
 ) {
-    let (id, replica, reason) = (record.shard, record.replica, record.reason());
+    let id = record.shard;
+    let replica = record.replica;
+    let reason = record.reason();
     if local.quarantine.records.lock().insert(replica, record.clone()).is_some() {
         return;
     }
@@ -218,7 +220,8 @@ pub(crate) async fn quarantine_replica(
     compare::update_divergence_metrics(local);
     tracing::error!(shard = id.0, replica, index = record.index, %reason, "quarantining a replica");
 
-    let (task_record, task_local) = (record.clone(), Arc::clone(local));
+    let task_record = record.clone();
+    let task_local = Arc::clone(local);
     let written =
         local.context.raft.pool.run_blocking(move || task_local.quarantine.write_record(&task_record)).await;
     if let Err(error) = written.and_then(|done| done.map_err(|e| Failure::internal(e.to_string()))) {
@@ -296,7 +299,8 @@ async fn try_rebuild(
         return Err(failed(&"the fetched state also differs from the quorum's"));
     }
 
-    let (path, dir) = (local.quarantine.record_path(replica.0), local.quarantine.dir.clone());
+    let path = local.quarantine.record_path(replica.0);
+    let dir = local.quarantine.dir.clone();
     let removed = local.context.raft.pool.run_blocking(move || match std::fs::remove_file(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error),
         _ => std::fs::File::open(dir)?.sync_all(),
@@ -319,7 +323,8 @@ async fn replace_state_from_peer(
     from: NodeId,
 ) -> Result<Arc<Group>, ReplicationError> {
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&group.name, reason);
-    let (group_id, dir) = (group.id, local.context.data_dir.incoming_dir(group.id.0));
+    let group_id = group.id;
+    let dir = local.context.data_dir.incoming_dir(group.id.0);
     let replica = ReplicaId(group_id.0);
 
     let _transfer_guard = group.catch_up_lock().lock().await;
@@ -402,7 +407,9 @@ fn purge_log_to_snapshot(
 /// Saves the diverged state for inspection, unless it is saved already or the disk is full. Removes
 /// all but the newest saved states.
 async fn save_diverged_state(local: &Arc<LocalShards>, shard: &Arc<Shard>, record: &QuarantineRecord) {
-    let (shard, record, task_local) = (Arc::clone(shard), record.clone(), Arc::clone(local));
+    let shard = Arc::clone(shard);
+    let record = record.clone();
+    let task_local = Arc::clone(local);
     let saved = local.context.raft.pool.run_blocking(move || {
         let quarantine = &task_local.quarantine;
         let dir = quarantine.saved_state_dir(&record);

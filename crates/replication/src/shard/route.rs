@@ -132,7 +132,8 @@ impl LocalShards {
     ) -> Result<ShardReport, ShardWriteError> {
         let timeout = self.context.config.leader_wait;
         let routed = self.retry_on_leader(shard, timeout, |node, remaining| {
-            let (this, batch) = (Arc::clone(self), Arc::clone(&batch));
+            let this = Arc::clone(self);
+            let batch = Arc::clone(&batch);
             async move {
                 let response = if node == this.context.node {
                     this.write_as_leader(shard, batch).await

@@ -48,7 +48,8 @@ pub(crate) async fn start_replica(
         return Err(failed(&"it has left this node"));
     }
 
-    let (store, context) = (Arc::clone(&local.context.store), Arc::clone(&local.context));
+    let store = Arc::clone(&local.context.store);
+    let context = Arc::clone(&local.context);
     let opened = local.context.raft.pool.run_blocking(move || {
         // First install a snapshot that was fetched but not installed before the last shutdown.
         catch_up::finish_interrupted_install(&context, storage::Subject::Shard(shard), replica)?;
@@ -79,7 +80,8 @@ pub(crate) async fn serve_when_caught_up(
     let caught_up = group.wait_caught_up().await;
     caught_up.map_err(|error| ReplicationError::group(group.name.clone(), error))?;
 
-    let (pending_bytes, clock) = (Arc::clone(&local.pending_bytes), Arc::clone(&local.context.clock));
+    let pending_bytes = Arc::clone(&local.pending_bytes);
+    let clock = Arc::clone(&local.context.clock);
     let runtime = &local.context.raft.data_runtime;
     let handle =
         ShardHandle::start(shard, group, opened_shard, &local.context.config, pending_bytes, clock, runtime);

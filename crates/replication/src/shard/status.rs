@@ -83,7 +83,8 @@ pub(crate) fn local_status(local: &LocalShards) -> NodeStatus {
         .values()
         .map(|group| {
             let (applied, committed) = group.applied_and_committed();
-            let (leads, ready) = (group.leader_term().is_some(), local.context.is_caught_up(group));
+            let leads = group.leader_term().is_some();
+            let ready = local.context.is_caught_up(group);
             let votes = group.membership().voter_ids().any(|id| id == group.id.0);
             // A replica that has diverged from its leader counts as failed.
             let quarantined = local.quarantine.contains(group.id.0);
@@ -139,7 +140,9 @@ pub(crate) fn update_cluster_metrics(local: &LocalShards) {
         .set(gauge(context.settings_drift(&cluster, context.node, &context.published_settings.lock()).len()));
 
     let stopped = local.restarts.stopped_shards();
-    let (mut leads, mut leaderless, mut under_replicated) = (0, stopped.len(), 0);
+    let mut leads = 0;
+    let mut leaderless = stopped.len();
+    let mut under_replicated = 0;
     for (shard, group) in context.running_shards() {
         let (applied, committed) = group.applied_and_committed();
         let label = ShardLabel { shard: shard.0 };

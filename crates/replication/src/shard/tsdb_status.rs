@@ -69,7 +69,8 @@ pub(crate) async fn collect_tsdb_status(
         |shard| async move { (shard, request_shard_status(local, coordinator, shard, tenant).await) };
     let mut responses = futures::stream::iter(shards).map(request_shard).buffered(CONCURRENCY);
 
-    let (mut sum, mut warnings) = (StatusSum::default(), Vec::new());
+    let mut sum = StatusSum::default();
+    let mut warnings = Vec::new();
     while let Some((shard, response)) = responses.next().await {
         match response {
             Ok(mut status) => {

@@ -145,7 +145,8 @@ impl BatchTimer {
 
     /// Returns the first tick at or after `earliest`.
     fn tick_at_or_after(&self, earliest: Instant) -> Instant {
-        let (elapsed, interval) = (earliest.duration_since(self.origin).as_nanos(), self.interval.as_nanos());
+        let elapsed = earliest.duration_since(self.origin).as_nanos();
+        let interval = self.interval.as_nanos();
         let remaining = (interval - elapsed % interval) % interval;
         earliest + Duration::from_nanos(u64::try_from(remaining).unwrap_or(0))
     }

@@ -135,7 +135,8 @@ fn env_number(name: &str) -> Option<u64> {
 /// Runs the seeds in parallel, one per core, and returns the outcomes by seed. The files of failed
 /// runs are kept.
 fn run_seeds(seeds: &[u64]) -> BTreeMap<u64, Outcome> {
-    let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(BTreeMap::new()));
+    let next = AtomicUsize::new(0);
+    let outcomes = Mutex::new(BTreeMap::new());
     let scratch = scratch_dir();
     let jobs = std::thread::available_parallelism().map_or(1, usize::from);
 

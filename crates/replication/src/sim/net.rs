@@ -151,8 +151,10 @@ impl Net {
         identity: rpc::LocalIdentity,
     ) -> Arc<SimCalls> {
         let incarnation = self.state.lock().hosts[from].incarnation;
-        let (net, created_at) = (Arc::clone(self), Instant::now());
-        let (addresses, last_response) = (Mutex::default(), Mutex::default());
+        let net = Arc::clone(self);
+        let created_at = Instant::now();
+        let addresses = Mutex::default();
+        let last_response = Mutex::default();
         Arc::new(SimCalls { net, from, incarnation, identity, addresses, created_at, last_response })
     }
 
@@ -332,7 +334,8 @@ impl Net {
                     return;
                 }
 
-                let (net, service) = (Arc::clone(self), Arc::clone(&running.service));
+                let net = Arc::clone(self);
+                let service = Arc::clone(&running.service);
                 let reverse = Connection { from: connection.to, to: connection.from, lane: connection.lane };
                 running.handle.spawn(async move {
                     let mut is_vote = false;
@@ -702,7 +705,8 @@ impl PeerCalls for SimCalls {
                 self.call_host(to, lane_number(Lane::Request), SimRequest::Snapshot(body), timeout).await?;
             let Reply::Pieces(pieces) = reply else { return Err(self.unexpected_response_error()) };
 
-            let (net, from) = (Arc::clone(&self.net), self.from);
+            let net = Arc::clone(&self.net);
+            let from = self.from;
             let stream = futures::stream::iter(pieces).then(move |piece| {
                 let net = Arc::clone(&net);
                 async move {

@@ -223,7 +223,8 @@ impl SimNode {
             MembershipState::Member { cluster_id, .. } => cluster_id,
             MembershipState::Empty | MembershipState::Bootstrapping(_) => 0,
         };
-        let (node, cluster_name) = (stored_identity.node, stored_identity.cluster_name);
+        let node = stored_identity.node;
+        let cluster_name = stored_identity.cluster_name;
         let local_identity: rpc::LocalIdentity =
             Arc::new(ArcSwap::from_pointee(rpc::Identity { cluster_name, cluster_id, node }));
 

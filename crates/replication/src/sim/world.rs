@@ -464,7 +464,8 @@ impl World {
         *self.event_counts.entry("starts on a full disk").or_default() +=
             u64::from(self.nodes[node_index].is_disk_full());
 
-        let (net, now) = (Arc::clone(&self.net), self.now);
+        let net = Arc::clone(&self.net);
+        let now = self.now;
         self.nodes[node_index]
             .start(&net, now, change_address)
             .map_err(|error| format!("node {node_index} does not start: {error}"))
@@ -599,7 +600,8 @@ impl World {
         let write = retry_id.unwrap_or_else(|| self.history.begin_write(shard, client, width));
         let Some(pending) = self.history.unacknowledged.get_mut(&write) else { return };
         pending.is_in_flight = true;
-        let (batch, shard) = (pending.to_batch(), pending.shard);
+        let batch = pending.to_batch();
+        let shard = pending.shard;
 
         let is_sent = self.start_client_call(None, Some(write), move |parts| async move {
             let written = parts.local.route_write(shard, batch).await;
@@ -638,7 +640,8 @@ impl World {
         let Some(parts) = node.parts() else { return false };
 
         self.last_call_id += 1;
-        let (call_id, responses) = (self.last_call_id, Arc::clone(&self.responses));
+        let call_id = self.last_call_id;
+        let responses = Arc::clone(&self.responses);
         let work = work(Arc::clone(parts));
         node.spawn(async move {
             let response = work.await;

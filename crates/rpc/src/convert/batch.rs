@@ -107,8 +107,8 @@ pub fn encode(batch: &ShardBatch) -> Vec<u8> {
 
     let mut previous_ends = (0, 0);
     for &(samples, histograms) in &batch.ends {
-        let (floats, histogram_count) =
-            (samples.wrapping_sub(previous_ends.0), histograms.wrapping_sub(previous_ends.1));
+        let floats = samples.wrapping_sub(previous_ends.0);
+        let histogram_count = histograms.wrapping_sub(previous_ends.1);
         out.write_varint(u64::from(floats) << 1 | u64::from(histogram_count != 0));
         if histogram_count != 0 {
             out.write_varint(histogram_count.into());
@@ -162,7 +162,8 @@ pub fn encode(batch: &ShardBatch) -> Vec<u8> {
 }
 
 fn encode_float_samples(out: &mut WireEncoder, batch: &ShardBatch) {
-    let (mut time, mut start) = (0_i64, 0);
+    let mut time = 0_i64;
+    let mut start = 0;
     for &(end, _) in &batch.ends {
         let mut previous_bits = 0;
         for sample in batch.samples.get(start..end as usize).unwrap_or_default() {
@@ -182,7 +183,8 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     let mut bytes = WireDecoder(bytes);
     bytes.expect_version(if has_replicas { VERSION_WITH_REPLICAS } else { VERSION })?;
     let flags = bytes.read_byte()?;
-    let (ignores_window, is_delta) = (flags & IGNORES_WINDOW != 0, flags & DELTA != 0);
+    let ignores_window = flags & IGNORES_WINDOW != 0;
+    let is_delta = flags & DELTA != 0;
     let mut batch = ShardBatch { ignores_window, is_delta, ..ShardBatch::default() };
 
     if flags & TENANT != 0 {
@@ -190,7 +192,8 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     }
     batch.epoch = Epoch(bytes.read_varint()?);
     batch.incarnation = bytes.read_varint()?;
-    let (low, high) = (bytes.read_fixed_u64()?, bytes.read_fixed_u64()?);
+    let low = bytes.read_fixed_u64()?;
+    let high = bytes.read_fixed_u64()?;
     batch.known_check = u128::from(high) << 64 | u128::from(low);
     batch.min_timestamp = bytes.read_zigzag()?;
     batch.max_timestamp = bytes.read_zigzag()?;
@@ -212,7 +215,8 @@ pub fn decode(bytes: &[u8]) -> Result<ShardBatch, Malformed> {
     }
 
     batch.samples.reserve_exact(floats);
-    let (mut time, mut sample_index) = (0_i64, 0);
+    let mut time = 0_i64;
+    let mut sample_index = 0;
     for &(end, _) in &batch.ends {
         let mut value = 0;
         while sample_index < end {

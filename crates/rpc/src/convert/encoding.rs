@@ -128,7 +128,8 @@ impl<'a> WireDecoder<'a> {
         if header == 0 {
             return Ok(previous);
         }
-        let (lead, len) = (usize::from(header >> 4), usize::from(header & 15));
+        let lead = usize::from(header >> 4);
+        let len = usize::from(header & 15);
         if len == 0 || lead + len > 8 {
             return Err(Malformed("a float has an invalid length"));
         }

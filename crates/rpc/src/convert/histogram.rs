@@ -62,9 +62,14 @@ impl WireDecoder<'_> {
 
         let schema = self.read_byte()? as i8;
         let mut float = || self.read_xor_float(0).map(f64::from_bits);
-        let (zero_threshold, zero_count, count, sum) = (float()?, float()?, float()?, float()?);
-        let (positive_spans, positive_buckets) = (self.read_spans()?, self.read_floats()?);
-        let (negative_spans, negative_buckets) = (self.read_spans()?, self.read_floats()?);
+        let zero_threshold = float()?;
+        let zero_count = float()?;
+        let count = float()?;
+        let sum = float()?;
+        let positive_spans = self.read_spans()?;
+        let positive_buckets = self.read_floats()?;
+        let negative_spans = self.read_spans()?;
+        let negative_buckets = self.read_floats()?;
         let custom_values = if flags & CUSTOM != 0 { Some(self.read_floats()?.into()) } else { None };
 
         Ok(Arc::new(Histogram {

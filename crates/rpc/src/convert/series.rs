@@ -46,7 +46,8 @@ pub fn encode(data: &SeriesData, from: usize, out: &mut Vec<u8>) -> Option<usize
     }
 
     encoder.write_varint((to - from) as u64);
-    let (mut timestamp, mut previous_delta) = (0_i64, 0_i64);
+    let mut timestamp = 0_i64;
+    let mut previous_delta = 0_i64;
     for &next in &data.timestamps[from..to] {
         let delta = next.wrapping_sub(timestamp);
         encoder.write_zigzag(delta.wrapping_sub(previous_delta));
@@ -113,7 +114,8 @@ pub fn decode(part: &mut &[u8], is_continuation: bool, data: &mut SeriesData) ->
 fn decode_record(bytes: &mut WireDecoder<'_>, flags: u8, data: &mut SeriesData) -> Result<(), Malformed> {
     let from = data.timestamps.len();
     let count = bytes.read_count(2)?;
-    let (mut timestamp, mut delta) = (0_i64, 0_i64);
+    let mut timestamp = 0_i64;
+    let mut delta = 0_i64;
     data.timestamps.reserve(count);
     for _ in 0..count {
         delta = delta.wrapping_add(bytes.read_zigzag()?);

@@ -193,7 +193,8 @@ impl Node {
     pub(crate) async fn start(node: u64, security: Security, service: EchoService) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let (identity, service) = (test_identity(node), Arc::new(service));
+        let identity = test_identity(node);
+        let service = Arc::new(service);
         let peers = Peers::new(
             Arc::clone(&identity),
             security.clone(),

@@ -132,7 +132,8 @@ pub(super) struct Checkpoint {
 impl Checkpoint {
     pub(super) fn encode(&self) -> Vec<u8> {
         let bucket = |bucket: &Bucket| {
-            let (TimeRange { after, until }, Tally { samples, checksum }) = (bucket.range, bucket.tally);
+            let TimeRange { after, until } = bucket.range;
+            let Tally { samples, checksum } = bucket.tally;
             let flags = u8::from(bucket.is_dirty) | u8::from(bucket.is_incomplete) << 1;
             json!([until, until - after, samples, checksum, bucket.unreported, flags])
         };
@@ -248,7 +249,8 @@ impl Checkpoint {
 
     /// Merges old buckets, and drops the oldest ones once their inputs are gone.
     pub(super) fn compact_buckets(&mut self) {
-        let (done, borders) = (self.aggregated_until, [self.start, self.frozen_until]);
+        let done = self.aggregated_until;
+        let borders = [self.start, self.frozen_until];
         self.buckets.dedup_by(|newer, older| {
             let range = TimeRange { after: older.range.after, until: newer.range.until };
             let age = done - range.until;

@@ -300,8 +300,9 @@ impl Evaluation<'_> {
 
             let series = Arc::new(std::mem::take(&mut fold.series));
             samples = fold.tallies.total_samples().cast_signed() + 1;
-            let (mut old, until, is_unusable) =
-                (fold.tallies.0.clone(), fold.range.until, fold.has_unusable_samples);
+            let mut old = fold.tallies.0.clone();
+            let until = fold.range.until;
+            let is_unusable = fold.has_unusable_samples;
             let new = old.split_off(existing_buckets.len());
             self.report.record_input_stats(&fold);
 
@@ -338,8 +339,10 @@ impl Evaluation<'_> {
 
     /// Checks some of the buckets before the recent ones for changed inputs.
     async fn sweep_older_buckets(&mut self, recent_samples: i64) -> Result<(), Failure> {
-        let (interval, bound) = (self.spec.interval, self.settle_bound());
-        let (cache, checkpoint) = (&mut *self.cache, &mut self.checkpoint);
+        let interval = self.spec.interval;
+        let bound = self.settle_bound();
+        let cache = &mut *self.cache;
+        let checkpoint = &mut self.checkpoint;
         let oldest_recent =
             checkpoint.buckets_from(self.time - interval - self.spec.lookback_ms()).first().cloned();
         let recent_from = oldest_recent.as_ref().map_or(self.time, |bucket| bucket.range.after);
@@ -427,8 +430,10 @@ impl Evaluation<'_> {
         let buckets: Vec<TimeRange> =
             self.checkpoint.buckets_from(after).iter().map(|bucket| bucket.range).collect();
 
-        let (mut partitions, mut first_tallies) = (vec![Partition::ALL], None);
-        let (mut rejection, mut is_incomplete) = (None, false);
+        let mut partitions = vec![Partition::ALL];
+        let mut first_tallies = None;
+        let mut rejection = None;
+        let mut is_incomplete = false;
         while let Some(partition) = partitions.pop() {
             let Some(fold) = self.fold_inputs(range, partition, buckets.clone()).await? else {
                 partitions.extend(partition.split_in_two());

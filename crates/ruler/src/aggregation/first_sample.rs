@@ -79,7 +79,8 @@ impl FirstSample {
         mut first_samples: Vec<Self>,
         read_range: TimeRange,
     ) -> Result<Vec<(Labels, Origin)>, Failure> {
-        let (staleness_interval, max_initial_value) = (spec.staleness_interval, spec.max_initial_value);
+        let staleness_interval = spec.staleness_interval;
+        let max_initial_value = spec.max_initial_value;
         let earlier = TimeRange { after: read_range.after - staleness_interval, until: read_range.after };
         let previous_samples = store
             .newest_samples(first_samples.iter().map(|first| first.labels.clone()).collect(), earlier)
@@ -144,8 +145,11 @@ impl FirstSample {
         let (time, value) = &self.sample;
         let row = other.timestamps.partition_point(|at| at < time);
         let mut before = finite_samples(other, 0..row).rev();
-        let (last, second, third) = (before.next()?, before.next()?.0, before.next()?.0);
-        let (interval, earlier_interval) = (last.0 - second, second - third);
+        let last = before.next()?;
+        let second = before.next()?.0;
+        let third = before.next()?.0;
+        let interval = last.0 - second;
+        let earlier_interval = second - third;
 
         let is_regular = interval <= MAX_EVIDENCE_DISTANCE.min(3 * earlier_interval)
             && earlier_interval <= MAX_EVIDENCE_DISTANCE.min(3 * interval);

@@ -327,7 +327,8 @@ impl InputFold {
     /// Adds the samples of `series` that lie in both `part` and `period`, the time in which the
     /// series counts as an input.
     fn add_series(&mut self, series: &SeriesData, part: TimeRange, period: TimeRange) {
-        let (spec, intervals) = (Arc::clone(&self.spec), self.interval_count());
+        let spec = Arc::clone(&self.spec);
+        let intervals = self.interval_count();
         let Some(labels) =
             spec.group_labels(&series.labels).filter(|group| self.partition.contains(&spec, group))
         else {
@@ -375,7 +376,8 @@ impl InputFold {
             }
         };
         for row in rows {
-            let (time, value) = (series.timestamps[row], value_at(series, row));
+            let time = series.timestamps[row];
+            let value = value_at(series, row);
             if value.is_stale_marker() {
                 continue;
             }
@@ -460,7 +462,8 @@ impl InputFold {
 /// `range`.
 fn gauge_values(series: &SeriesData, range: TimeRange, interval: i64) -> impl Iterator<Item = Point> {
     rows_in_range(series, TimeRange { after: range.after - GAUGE_LOOKBACK, ..range }).flat_map(move |row| {
-        let (time, value) = (series.timestamps[row], value_at(series, row));
+        let time = series.timestamps[row];
+        let value = value_at(series, row);
         let next = series.timestamps.get(row + 1).copied().unwrap_or(i64::MAX);
         let first_end = (time.max(range.after + 1) + interval - 1).div_euclid(interval) * interval;
         let limit =

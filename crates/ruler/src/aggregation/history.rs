@@ -14,7 +14,8 @@ impl Evaluation<'_> {
     /// Treats the whole past as history if an unknown writer has stored the outputs of a new
     /// aggregation, so that they are not replaced.
     pub(super) async fn preserve_foreign_outputs(&mut self) -> Result<(), Failure> {
-        let (start, done) = (self.checkpoint.start, self.checkpoint.aggregated_until);
+        let start = self.checkpoint.start;
+        let done = self.checkpoint.aggregated_until;
         if !self.checkpoint.predecessor_selectors.is_empty() || start == done {
             return Ok(());
         }
@@ -89,7 +90,9 @@ impl Evaluation<'_> {
 
     /// Writes the outputs of one part of the history. Returns whether storage accepted all of them.
     async fn write_history(&mut self, fold: InputFold) -> Result<bool, Failure> {
-        let (range, tallies, is_unusable) = (fold.range, fold.tallies.0.clone(), fold.has_unusable_samples);
+        let range = fold.range;
+        let tallies = fold.tallies.0.clone();
+        let is_unusable = fold.has_unusable_samples;
         self.report.record_input_stats(&fold);
         let mut spans = std::mem::take(&mut self.cache.foreign_spans);
         let written = self.write_outputs(fold, WritePurpose::History(&mut spans)).await;

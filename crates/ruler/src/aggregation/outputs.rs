@@ -361,7 +361,8 @@ pub(super) struct OutputWriter<'a> {
 
 impl OutputWriter<'_> {
     pub(super) async fn write(mut self, fold: InputFold) -> Result<WriteOutcome, Failure> {
-        let (spec, range) = (Arc::clone(self.spec), fold.range);
+        let spec = Arc::clone(self.spec);
+        let range = fold.range;
         let series_per_write = (MAX_SAMPLES / fold.interval_count()).clamp(1, MAX_SERIES);
         let (mut remaining, mut written) = run_blocking(move || {
             let mut written = WriteOutcome::default();
@@ -377,7 +378,8 @@ impl OutputWriter<'_> {
             let mut spans = stored.iter().filter_map(|stored| stored.foreign_span);
             written.kept_foreign |= spans.any(|span| span.after < range.until && range.after < span.until);
 
-            let (grid, extends) = ((range, self.spec.interval), matches!(self.purpose, WritePurpose::Revise));
+            let grid = (range, self.spec.interval);
+            let extends = matches!(self.purpose, WritePurpose::Revise);
             let compare = move |(series, stored): (ComputedSeries, StoredSeries)| {
                 series.diff_with_stored(stored, grid, extends)
             };
@@ -393,7 +395,8 @@ impl OutputWriter<'_> {
         computed: &[ComputedSeries],
         range: TimeRange,
     ) -> Result<Vec<StoredSeries>, Failure> {
-        let (store, start) = (self.store, self.checkpoint.start);
+        let store = self.store;
+        let start = self.checkpoint.start;
         let labels = || computed.iter().map(|series| series.labels.clone());
         let mut samples = store
             .read_series(labels().collect(), TimeRange::closed(range.after, range.until), stored_samples)
@@ -465,7 +468,8 @@ impl OutputWriter<'_> {
         range: TimeRange,
         written: &mut WriteOutcome,
     ) -> Result<(), Failure> {
-        let (mut changed, mut added) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut added = Vec::new();
         for difference in differences {
             written.left_out_series |= difference.lacks_inputs;
             if difference.replaces_value

@@ -91,7 +91,8 @@ impl RenamedSeries {
 
     /// Checks whether a first sample of the same metric and target continues `series`.
     pub(super) fn check_predecessor(&mut self, series: &SeriesData) {
-        let (labels, shape) = (&series.labels, label_names(&series.labels));
+        let labels = &series.labels;
+        let shape = label_names(&series.labels);
         // Without an `instance` label, a changed value cannot be distinguished from one pod
         // replacing another.
         let mut changeable: Vec<(&str, &str)> =

@@ -58,7 +58,8 @@ impl Store for ClusterStore<'_> {
         range: TimeRange,
         visit: SeriesVisitor,
     ) -> BoxFuture<'_, Result<(), Failure>> {
-        let (shared, tenant) = (&self.group.shared, &self.group.group.tenant);
+        let shared = &self.group.shared;
+        let tenant = &self.group.group.tenant;
         Box::pin(async move {
             self.check_ownership().await?;
             let _permit = shared.eval_permits.request_permit(tenant).wait_until_granted().await;
@@ -83,7 +84,8 @@ impl Store for ClusterStore<'_> {
         let mut batch =
             WriteBatch { backfill: mode != WriteMode::Append, origin: WriteOrigin::Rule, ..empty };
         for (labels, points) in series {
-            let (mut floats, mut histograms) = (Vec::new(), Vec::new());
+            let mut floats = Vec::new();
+            let mut histograms = Vec::new();
             for (timestamp, value) in points {
                 match value {
                     SampleValue::Float(value) => floats.push(Sample { timestamp, value }),
@@ -130,8 +132,11 @@ impl Store for ClusterStore<'_> {
 impl RunningGroup {
     /// Runs one evaluation of an aggregation. Returns the number of output samples.
     pub(crate) async fn run_aggregation(&self, spec: &Arc<Aggregation>, due: DueEvaluation) -> usize {
-        let (shared, tenant, time) = (&self.shared, &self.group.tenant, due.eval_time - spec.delay);
-        let (started, started_ms) = (shared.clock.monotonic_time(), shared.clock.now_ms());
+        let shared = &self.shared;
+        let tenant = &self.group.tenant;
+        let time = due.eval_time - spec.delay;
+        let started = shared.clock.monotonic_time();
+        let started_ms = shared.clock.now_ms();
         shared.metrics.evaluations.get_or_create(&self.label).inc();
 
         let cluster = ClusterStore { group: self, due: tokio::sync::Mutex::new(due), started };
@@ -140,7 +145,8 @@ impl RunningGroup {
         let report = tokio::sync::Mutex::new(Report::default());
 
         let attempt = || async {
-            let (mut cache, mut report) = (self.aggregation_cache.lock().await, report.lock().await);
+            let mut cache = self.aggregation_cache.lock().await;
+            let mut report = report.lock().await;
             let checkpoint = evaluate_aggregation(&cluster, target, time, &mut cache, &mut report).await?;
             let recorded = shared.recorded_names.read().get(tenant).cloned().unwrap_or_default();
             let names = (&*recorded, std::mem::take(&mut report.relabeled_names));
@@ -160,7 +166,8 @@ impl RunningGroup {
     }
 
     fn report_aggregation_stats(&self, report: &Report) {
-        let (metrics, group) = (&self.shared.metrics, &self.group.name);
+        let metrics = &self.shared.metrics;
+        let group = &self.group.name;
         metrics.late_inputs.get_or_create(&self.label).inc_by(report.late_samples);
         metrics.ignored_inputs.get_or_create(&self.label).inc_by(report.ignored_samples);
         metrics.skipped_first_values.get_or_create(&self.label).inc_by(report.skipped_first_values);

@@ -138,7 +138,8 @@ impl dyn Store + '_ {
             return Ok(None);
         }
 
-        let (mut first, mut last) = ((range.after + 1).div_euclid(DAY), range.until.div_euclid(DAY));
+        let mut first = (range.after + 1).div_euclid(DAY);
+        let mut last = range.until.div_euclid(DAY);
         while first < last {
             let middle = first.midpoint(last);
             let older = TimeRange { after: range.after, until: (middle + 1) * DAY - 1 };

@@ -57,7 +57,8 @@ impl Aggregation {
         store: &dyn Store,
         tenant: &TenantId,
     ) -> Result<Vec<Checkpoint>, Failure> {
-        let (id, inputs) = (self.id(), self.input_selectors());
+        let id = self.id();
+        let inputs = self.input_selectors();
         let kept = |matchers: &[Matcher]| {
             Vec::from_iter(matchers.iter().filter(|matcher| self.keeps_label(matcher.name())).cloned())
         };

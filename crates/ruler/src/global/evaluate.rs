@@ -25,8 +25,10 @@ impl RunningGroup {
         due: DueEvaluation,
         template_env: &TemplateEnvironment,
     ) -> RuleResult {
-        let (shared, rule) = (&self.shared, &self.group.rules[index]);
-        let (started, started_ms) = (shared.clock.monotonic_time(), shared.clock.now_ms());
+        let shared = &self.shared;
+        let rule = &self.group.rules[index];
+        let started = shared.clock.monotonic_time();
+        let started_ms = shared.clock.now_ms();
         shared.metrics.evaluations.get_or_create(&self.label).inc();
 
         let mut previous_state = self.rules[index].lock().0.clone();
@@ -75,7 +77,8 @@ impl RunningGroup {
         self.check_backlogs(&sources, state, time).await;
 
         let last_read = time - self.group.interval;
-        let (attempts, outages) = (AtomicUsize::new(0), Mutex::new(&mut state.outages));
+        let attempts = AtomicUsize::new(0);
+        let outages = Mutex::new(&mut state.outages);
         let depends_on = |label: &str| sources.may_depend_on(label);
         let attempt = || -> BoxFuture<'_, _> {
             Box::pin(async {

@@ -104,7 +104,8 @@ impl RunningGroup {
     pub(super) async fn check_backlogs(&self, sources: &Sources, state: &mut RuleState, time: i64) {
         // Skip regions that failed at the last evaluation: they would probably cost a second
         // timeout.
-        let (outages, before) = (&mut state.outages.0, state.last_eval_time.min(time));
+        let outages = &mut state.outages.0;
+        let before = state.last_eval_time.min(time);
         let failing: Vec<String> = outages
             .iter()
             .filter(|outage| outage.time.end >= before)

@@ -65,7 +65,8 @@ impl RunningGroup {
             self.run_rule_until_deadline(rule, (due, deadline), &finished, template_env).await
         });
 
-        let (mut samples, mut is_late) = (0, false);
+        let mut samples = 0;
+        let mut is_late = false;
         for status in join_all(evaluations).await {
             match status {
                 RuleStatus::Stored(count) => samples += count,
@@ -75,7 +76,8 @@ impl RunningGroup {
         }
         self.count_missed_evaluations(is_late.into());
 
-        let (mut unconfirmed, mut is_complete) = (0, !is_late);
+        let mut unconfirmed = 0;
+        let mut is_complete = !is_late;
         for rule in &self.rules {
             let (state, report) = &*rule.lock();
             unconfirmed += state.alerts.values().filter(|alert| alert.is_unconfirmed()).count();

@@ -59,8 +59,8 @@ impl Metrics {
             registry.register(name, help, family.clone());
         }
 
-        let (name, help) =
-            ("prometheus_notifications_queue_length", "The number of alert notifications in the queue");
+        let name = "prometheus_notifications_queue_length";
+        let help = "The number of alert notifications in the queue";
         registry.register(name, help, metrics.queue_length.clone());
         registry.register(
             "prometheus_notifications_latency_histogram_seconds",

@@ -214,7 +214,8 @@ fn added_labels(rule: &RuleSpec) -> String {
 fn keep_firing_without_data(rule: &mut RuleSpec, recorder: &Recorder<'_>) {
     // The presence test over this range fails before the shortest window has too few samples for a
     // rate, and passes again once it has enough.
-    let (range_ms, offset_ms) = (2 * MINUTE, MINUTE);
+    let range_ms = 2 * MINUTE;
+    let offset_ms = MINUTE;
     let Some(is_reporting) = recorder.inputs().presence_expr(range_ms, offset_ms) else { return };
 
     let severity =

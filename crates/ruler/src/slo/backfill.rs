@@ -107,7 +107,8 @@ impl<'g> ClusterStore<'g> {
     /// Backfills the whole period unless that is already done. Returns `false` if the backfill must
     /// be repeated.
     async fn backfill_if_needed(&self) -> Result<bool, Failure> {
-        let (history, coordination) = (self.history, &self.running.shared.coordination);
+        let history = self.history;
+        let coordination = &self.running.shared.coordination;
         let key = self.running.backfill_key();
         let done_state = format!("{} {}", history.revision, history.period.window_name()).into_bytes();
         let mut state = coordination.get(&key)?;
@@ -149,7 +150,8 @@ impl<'g> ClusterStore<'g> {
     }
 
     async fn backfill_period(&self, has_changed_queries: bool) -> Result<UpdateOutcome, Failure> {
-        let (history, group) = (self.history, &self.running.group);
+        let history = self.history;
+        let group = &self.running.group;
         let end = group.last_counted_time(self.current_eval_time());
         let period = TimeRange { after: end - history.period.as_millis(), until: end };
         let mut start = history.first_complete_time(self, period).await?;
@@ -209,7 +211,8 @@ impl<'g> ClusterStore<'g> {
 
     /// Updates the range from `end` back to `start`, one day at a time. Retries until it succeeds.
     async fn update_range(&self, update: Update<'_>, start: i64, mut end: i64) -> UpdateOutcome {
-        let (shared, step) = (&self.running.shared, update.step_ms());
+        let shared = &self.running.shared;
+        let step = update.step_ms();
         let mut steps = DAY / step;
         let mut backoff = BACKOFF.0;
         let mut total = UpdateOutcome::default();
@@ -270,7 +273,8 @@ impl RunningGroup {
     /// back.
     pub(crate) async fn delete_backfill_state(&self) {
         let Some(history) = &self.group.slo else { return };
-        let (coordination, key) = (&self.shared.coordination, self.backfill_key());
+        let coordination = &self.shared.coordination;
+        let key = self.backfill_key();
         let deleted =
             async { coordination.compare_and_set(key.clone(), coordination.get(&key)?, None).await };
         if let Err(error) = deleted.await {

@@ -351,7 +351,8 @@ fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
         };
         guards[random.next_below(guards.len() as i64) as usize].replace('Q', &query)
     };
-    let (errors, total) = (guard(&error_guards, errors), guard(&total_guards, TOTAL));
+    let errors = guard(&error_guards, errors);
+    let total = guard(&total_guards, TOTAL);
     if random.next_below(3) == 0 {
         (errors.replace("rate(", "increase("), total.replace("rate(", "increase("))
     } else {
@@ -362,7 +363,9 @@ fn random_indicator(random: &mut Random, is_native: bool) -> (String, String) {
 #[test]
 fn evaluations_count_every_event_across_gaps_resets_and_guards() {
     for seed in 0..8 {
-        let (store, mut random, is_native) = (MemoryStore::default(), Random(seed), seed % 4 == 3);
+        let store = MemoryStore::default();
+        let mut random = Random(seed);
+        let is_native = seed % 4 == 3;
         let true_ratio = simulate_service(&store, &mut random, 55, is_native);
         let (errors, total) = random_indicator(&mut random, is_native);
         let group = events_slo(&errors, &total);
@@ -378,7 +381,8 @@ fn evaluations_count_every_event_across_gaps_resets_and_guards() {
 fn the_newest_events_count_fully() {
     let samples = ("sum(sum_over_time(failed[W]))", "sum(count_over_time(failed[W]))");
     for (errors, total) in [(FAILED, TOTAL), (ALL_MINUS_GOOD, TOTAL), samples] {
-        let (store, mut random) = (MemoryStore::default(), Random(1));
+        let store = MemoryStore::default();
+        let mut random = Random(1);
         let group = events_slo(errors, total);
         let mut states = Vec::new();
         let mut sums = [0.0; 2];
@@ -411,7 +415,9 @@ fn the_newest_events_count_fully() {
 #[test]
 fn backfill_counts_every_event_whatever_was_recorded_before() {
     for seed in 100..116 {
-        let (store, mut random, is_native) = (MemoryStore::default(), Random(seed), seed % 5 == 0);
+        let store = MemoryStore::default();
+        let mut random = Random(seed);
+        let is_native = seed % 5 == 0;
         let true_ratio = simulate_service(&store, &mut random, 150, is_native);
         let (errors, total) = random_indicator(&mut random, is_native);
         let group = events_slo(&errors, &total);
@@ -442,7 +448,8 @@ fn unrecomputable_counts_of_old_queries_are_excluded_until_the_edit_is_reverted(
     for (code, per_scrape) in [("200", 89.0), ("404", 10.0), ("500", 1.0)] {
         store.scrape_counter(&format!("requests{{code='{code}'}}"), 0..120, per_scrape);
     }
-    let (first, corrected) = (events_slo(ALL_MINUS_GOOD, TOTAL), events_slo(FAILED, TOTAL));
+    let first = events_slo(ALL_MINUS_GOOD, TOTAL);
+    let corrected = events_slo(FAILED, TOTAL);
     let end = START + 120 * MINUTE;
     store.backfill_counts(&first, end);
     // Remove the revision, which earlier versions did not record.

@@ -36,7 +36,8 @@ pub fn parse_slos(
     options: &ParseOptions,
 ) -> Result<Vec<Slo>, Vec<String>> {
     let mut reader = Reader { decoder: Decoder::new(false), default_period, options, ids: BTreeSet::new() };
-    let (mut slos, mut lines_before) = (Vec::new(), 0);
+    let mut slos = Vec::new();
+    let mut lines_before = 0;
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
 
     for document in lines.chunk_by(|_, next| !next.starts_with("---")) {
@@ -115,7 +116,8 @@ impl Reader<'_> {
         };
 
         let spec = self.read_fields(spec, "the document", &["version", "service", "labels", "slos"]);
-        let (service, labels) = (self.read_name(&spec, "service"), self.read_labels(&spec["labels"]));
+        let service = self.read_name(&spec, "service");
+        let labels = self.read_labels(&spec["labels"]);
         let slos = self.decoder.list_items(&spec["slos"], "a list of SLOs");
         if slos.is_empty() {
             self.decoder.record_error(&spec["slos"], "at least one SLO is required");

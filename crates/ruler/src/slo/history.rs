@@ -563,7 +563,8 @@ fn differing_steps(
 fn plan_corrections(computed: &Columns, stored: &Columns, grid: StepGrid, tolerance: f64) -> Change {
     let no_values = vec![None; grid.count];
     let mut changed = Vec::new();
-    let (mut first, mut last) = (grid.count, 0);
+    let mut first = grid.count;
+    let mut last = 0;
     let mut replaces = false;
 
     for (labels, values) in computed {

@@ -261,7 +261,8 @@ impl<'a> TestRunner<'a> {
     }
 
     fn run_test_group(&mut self) -> Vec<String> {
-        let (start, interval) = (self.group.start, self.tests.interval);
+        let start = self.group.start;
+        let interval = self.tests.interval;
         let mut alerts: Vec<&AlertTest> = self.group.alerts.iter().collect();
         if let Some(test) = alerts.iter().find(|test| test.name.is_empty()) {
             let location = if self.group.name.is_empty() {
@@ -432,7 +433,8 @@ impl<'a> TestRunner<'a> {
                 .zip(&expected)
                 .all(|(a, b)| a.labels == b.labels && values_equal(&a.value, &b.value, fuzzy));
         if !is_equal {
-            let (expected, got) = (text::format_samples(&expected), text::format_samples(&got));
+            let expected = text::format_samples(&expected);
+            let got = text::format_samples(&got);
             self.errors.push(format!("{prefix},\n        exp: {expected}\n        got: {got}"));
         }
     }

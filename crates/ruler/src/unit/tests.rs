@@ -159,7 +159,8 @@ tests:
 "#;
 
     let tests = parse(tests).unwrap();
-    let (debug_lines, clock) = (std::cell::RefCell::new(Vec::new()), model::seam::fake::ManualClock::new(0));
+    let debug_lines = std::cell::RefCell::new(Vec::new());
+    let clock = model::seam::fake::ManualClock::new(0);
     let log_debug = |text| debug_lines.borrow_mut().push(text);
     let test_options = TestOptions { diff: true, debug: Some((&clock, &log_debug)), ..RUN_ALL };
     let read = |_: &PathBuf| Ok(RULES.to_owned());

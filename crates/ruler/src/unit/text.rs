@@ -103,7 +103,10 @@ pub(super) fn format_alerts(alerts: &[(Labels, Labels)]) -> String {
 /// Formats expected and actual alerts as a diff: missing labels are red, extra labels green, and
 /// changed values yellow.
 pub(super) fn format_alert_diff(expected: &[(Labels, Labels)], got: &[(Labels, Labels)]) -> String {
-    let (red, green, yellow, plain) = ("\x1b[0;31m", "\x1b[0;32m", "\x1b[0;33m", "\x1b[0m");
+    let red = "\x1b[0;31m";
+    let green = "\x1b[0;32m";
+    let yellow = "\x1b[0;33m";
+    let plain = "\x1b[0m";
     let no_labels = Labels::empty();
     let mut out = String::from("[");
 
@@ -113,8 +116,8 @@ pub(super) fn format_alert_diff(expected: &[(Labels, Labels)], got: &[(Labels, L
             ("Labels", (|alert| &alert.0) as fn(&(Labels, Labels)) -> &Labels),
             ("Annotations", |alert| &alert.1),
         ] {
-            let (a, b) =
-                (expected.get(index).map_or(&no_labels, field), got.get(index).map_or(&no_labels, field));
+            let a = expected.get(index).map_or(&no_labels, field);
+            let b = got.get(index).map_or(&no_labels, field);
             let mut names: Vec<&str> = a.iter().chain(b).map(|(name, _)| name).collect();
             names.sort_unstable();
             names.dedup();
@@ -145,8 +148,9 @@ pub(super) fn format_alert_diff(expected: &[(Labels, Labels)], got: &[(Labels, L
 
 /// Formats the series that `request` selects, with all their samples.
 pub(super) fn format_series(data: &dyn SeriesSource, request: &SelectRequest) -> Result<String, Failure> {
-    let (mut selected, mut current, mut formatted) =
-        (data.select(request)?, SeriesData::default(), Vec::new());
+    let mut selected = data.select(request)?;
+    let mut current = SeriesData::default();
+    let mut formatted = Vec::new();
     while selected.next_series(&mut current)? {
         let mut histograms = current.histograms.iter().peekable();
         let samples =

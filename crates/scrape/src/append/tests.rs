@@ -68,7 +68,8 @@ impl Fixture {
             let histograms = series.histograms.start as usize..series.histograms.end as usize;
             for (_, h) in &out.histograms[histograms] {
                 let exemplars = series.exemplars.len();
-                let (schema, buckets) = (h.schema, h.positive_buckets.len());
+                let schema = h.schema;
+                let buckets = h.positive_buckets.len();
                 lines.push(format!("{} {schema}/{}/{buckets} +{exemplars}", pairs.join(","), h.count));
             }
         }

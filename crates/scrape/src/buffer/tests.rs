@@ -87,7 +87,8 @@ async fn buffered_scrapes_are_forwarded_at_once_and_stored_later_in_order() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 
-    let (expected, forwarded): (Vec<i64>, _) = ((0..30).collect(), fixture.forwarded.take_batches());
+    let expected: Vec<i64> = (0..30).collect();
+    let forwarded = fixture.forwarded.take_batches();
     assert_eq!(
         (scrape_timestamps(&forwarded, 1), scrape_timestamps(&forwarded, 2)),
         (expected.clone(), expected.clone())

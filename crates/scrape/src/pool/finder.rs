@@ -50,7 +50,8 @@ enum DiscoveryNode {
 impl Pool {
     /// Keeps the targets up to date, from local discovery or from a peer, until the job is stopped.
     pub(super) async fn run_shared_discovery(self: Arc<Self>, store: Arc<dyn CoordinationStore>) {
-        let (mut store_changes, mut reloads) = (store.subscribe_changes(), self.reloads.subscribe());
+        let mut store_changes = store.subscribe_changes();
+        let mut reloads = self.reloads.subscribe();
         let mut owned_buckets = self.shared.share.subscribe();
         let mut pending_since: Option<Instant> = None;
 
@@ -108,7 +109,8 @@ impl Pool {
     /// Returns the nodes that have the job, in order of preference for running discovery, or `None`
     /// while the order is not settled.
     fn discovery_order(&self, store: &dyn CoordinationStore) -> Option<Vec<NodeId>> {
-        let (assigner, local_node) = (store.assigner()?, store.node_id());
+        let assigner = store.assigner()?;
+        let local_node = store.node_id();
         let owned_buckets = self.shared.share.owned_buckets();
         let job_nodes = owned_buckets.nodes_with_job(self.id);
         let peers = store.peers();
@@ -275,7 +277,8 @@ impl Pool {
 
         tracing::info!(job = %job.job_name, "this node discovers the targets of the job");
         // Building the sources reads files, so it runs on a blocking thread.
-        let (context, runtime) = (self.shared.discovery.clone(), tokio::runtime::Handle::current());
+        let context = self.shared.discovery.clone();
+        let runtime = tokio::runtime::Handle::current();
         let sources = tokio::task::spawn_blocking(move || {
             let _entered = runtime.enter();
             job.discovery.iter().map(|discovery| Source::new(discovery, &context)).collect()
@@ -304,7 +307,8 @@ impl Pool {
     /// Applies target changes from a peer. `has_all_targets` is true if they cover all buckets.
     fn apply_target_changes(&self, changes: TargetChanges, has_all_targets: bool) {
         let TargetChanges { forced_error, obsolete_hashes, node_local, added, removed } = changes;
-        let (job, now) = (self.job_config(), self.shared.clock.monotonic_time());
+        let job = self.job_config();
+        let now = self.shared.clock.monotonic_time();
         let mut guard = self.state.lock();
         let state: &mut State = &mut guard;
 
@@ -313,8 +317,8 @@ impl Pool {
         self.pool_shared.forced_error.store((!forced_error.is_empty()).then(|| Arc::new(forced_error)));
 
         for discovered in node_local {
-            let (hash, target) =
-                (node_local_target_hash(&discovered), rebuild_node_local_target(&discovered, &job));
+            let hash = node_local_target_hash(&discovered);
+            let target = rebuild_node_local_target(&discovered, &job);
             state.received.insert(hash, target.as_ref().map(|target| target.key));
             if let Some(target) = target {
                 self.upsert_target(state, target, hash, true);

@@ -40,7 +40,8 @@ impl Pool {
     /// Returns the targets that this node scrapes or is about to scrape, each with the reason why
     /// it owns them.
     pub(crate) fn owned_targets(&self) -> Vec<TargetStatus> {
-        let (state, owned_buckets) = (self.state.lock(), self.shared.share.owned_buckets());
+        let state = self.state.lock();
+        let owned_buckets = self.shared.share.owned_buckets();
         let job_node_count = owned_buckets.nodes_with_job(self.id).map(|nodes| nodes.len());
 
         let to_status = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
@@ -69,7 +70,8 @@ impl Pool {
 
     /// Returns the discovered targets that other nodes scrape, each with its owner if known.
     pub(crate) fn targets_of_other_nodes(&self) -> Vec<(Option<NodeId>, TargetStatus)> {
-        let (state, owned_buckets) = (self.state.lock(), self.shared.share.owned_buckets());
+        let state = self.state.lock();
+        let owned_buckets = self.shared.share.owned_buckets();
         let others = state.discovered.iter().filter(|(key, _)| !state.active.contains_key(*key));
         let with_owner = |(_, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
             let owner = owned_buckets.owner(self.id, (*bucket)?);
@@ -81,7 +83,8 @@ impl Pool {
     /// Returns the bucket and the load in samples per minute of each target scraped here. The load
     /// is an estimate (`Err`) until the target has been scraped.
     pub(crate) fn target_loads(&self) -> Vec<(u16, Result<u64, u64>)> {
-        let (state, owned_buckets) = (self.state.lock(), self.shared.share.owned_buckets());
+        let state = self.state.lock();
+        let owned_buckets = self.shared.share.owned_buckets();
         let target_load = |(key, DiscoveredTarget { target, bucket, .. }): (&u64, &DiscoveredTarget)| {
             let samples = match state.active.get(key) {
                 Some(active) => active.health.lock().samples,

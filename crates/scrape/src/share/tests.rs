@@ -166,7 +166,8 @@ impl TestCluster {
         let (sender, written) = mpsc::unbounded_channel();
         let mut nodes = Vec::new();
         for (index, node) in NODES.into_iter().enumerate() {
-            let (sink, clock) = (Arc::new(ChannelSink(node, sender.clone())), Arc::new(SystemClock::new()));
+            let sink = Arc::new(ChannelSink(node, sender.clone()));
+            let clock = Arc::new(SystemClock::new());
             let options = Options { user_agent: format!("node{index}"), ..Options::default() };
             let manager = Arc::new(Manager::new(options, sink, clock, &mut Registry::default()));
             state.managers.lock().insert(node, Arc::downgrade(&manager));
@@ -294,7 +295,8 @@ async fn epochs_never_decrease_when_assigner_reads_a_stale_table() {
     let mut cluster = TestCluster::new(&server).await;
     cluster.wait_until_sharded(&NODES).await;
     let state = Arc::clone(&cluster.state);
-    let (shared, store) = (cluster.nodes[0].shared_for_tests(), MockStore(Arc::clone(&state), NODES[0]));
+    let shared = cluster.nodes[0].shared_for_tests();
+    let store = MockStore(Arc::clone(&state), NODES[0]);
     let table = || AssignmentTable::decode(&state.table.lock()[TABLE_KEY]).unwrap();
 
     *state.stale_snapshot.lock() = Some(state.table.lock().clone());

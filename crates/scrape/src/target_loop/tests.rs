@@ -192,7 +192,8 @@ async fn hostile_bodies_are_bounded() {
 async fn oversized_target_is_read_in_full_only_after_backoff() {
     let request_count = Arc::new(AtomicUsize::new(0));
     let size = Arc::new(AtomicUsize::new(4 << 20));
-    let (server_count, body_size) = (Arc::clone(&request_count), Arc::clone(&size));
+    let server_count = Arc::clone(&request_count);
+    let body_size = Arc::clone(&size);
     let server = Server::start(move |_| {
         server_count.fetch_add(1, Ordering::Relaxed);
         text_response(format!("a 1\n{}\n", "#".repeat(body_size.load(Ordering::Relaxed))))

@@ -53,7 +53,8 @@ impl Mode for Agent {
 pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let opened = start::bind_and_load(&mut flags)?;
-    let (enabled, loaded) = (opened.enabled, &opened.loaded);
+    let enabled = opened.enabled;
+    let loaded = &opened.loaded;
     config::check_agent_config(loaded).map_err(anyhow::Error::msg)?;
 
     let mut settings = api_settings(&flags, &url_path(&flags.external_url), loaded)?;

@@ -106,7 +106,8 @@ impl ConfigComparison {
         (readiness, notifications): (Arc<Readiness>, Arc<Notifications>),
         registry: &mut Registry,
     ) -> Arc<Self> {
-        let (coordinator, clock) = (replication.coordinator(), replication.agreed_clock());
+        let coordinator = replication.coordinator();
+        let clock = replication.agreed_clock();
         let unassigned = Family::default();
         let help = "Whether there is configured work for this role that no running node does";
         registry.register("isobar_cluster_role_unassigned", help, unassigned.clone());
@@ -206,7 +207,8 @@ impl ConfigComparison {
     pub(super) fn update(&self, loaded: &LoadedConfig, rules: &Rules) {
         let Roles { store, scrape, rule, alert, .. } = self.roles;
         let window = loaded.storage.out_of_order_window_ms.map(model::time::format_duration);
-        let (summary, none) = (rules.summary(), || "none".to_owned());
+        let summary = rules.summary();
+        let none = || "none".to_owned();
         let labels = loaded.global.external_labels.iter().map(|(name, value)| format!("{name}={value:?}"));
         let labels = Vec::from_iter(labels.collect::<BTreeSet<_>>());
         let url = Some(&self.external_url).filter(|url| !url.is_empty());
@@ -312,7 +314,8 @@ impl ConfigComparison {
     async fn publish_if_changed(&self) -> Result<bool, Failure> {
         let encoded = serde_json::to_vec(&*self.local_settings.lock())
             .map_err(|error| Failure::internal(error.to_string()))?;
-        let (key, before) = (settings_key(self.node), self.coordinator.get(&settings_key(self.node))?);
+        let key = settings_key(self.node);
+        let before = self.coordinator.get(&settings_key(self.node))?;
         if before.as_ref() == Some(&encoded) {
             return Ok(true);
         }

@@ -80,7 +80,8 @@ impl Alerting {
         };
         let alerting = alert::Alerting::new(&dependencies, registry);
 
-        let (inbox, stop) = (Arc::new(Inbox::default()), CancellationToken::new());
+        let inbox = Arc::new(Inbox::default());
+        let stop = CancellationToken::new();
         let lease_holder = RemoteLeaseHolder(coordinator.clone());
         tokio::spawn(
             stop.clone()
@@ -91,7 +92,8 @@ impl Alerting {
             tracing::warn!(links = %external_url(flags), "--web.external-url is not a URL; links use a corrected one");
         }
 
-        let (external_labels, stopping) = (Arc::default(), stop.child_token());
+        let external_labels = Arc::default();
+        let stopping = stop.child_token();
         let tenants =
             tenants::TenantConfigs::new(coordinator.clone(), alerting.clone(), clock, flags.tenancy);
         tokio::spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&tenants).watch_changes()));

@@ -46,8 +46,9 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     config::check_frontend_config(&opened.loaded).map_err(anyhow::Error::msg)?;
     let settings = api_settings(&flags, &url_path(&flags.external_url), &opened.loaded)?;
 
-    let (signals, mut registry, store) =
-        (Signals::install()?, Registry::default(), || Arc::new(NoStore::Frontend));
+    let signals = Signals::install()?;
+    let mut registry = Registry::default();
+    let store = || Arc::new(NoStore::Frontend);
     let queries = query::Config { active_file: None, ..query_config(&flags, opened.enabled) };
     let frontend = Frontend::new(store(), queries, Arc::clone(&clock), &mut registry);
     let local = LocalCluster { name: None, id: Arc::new(|| None) };

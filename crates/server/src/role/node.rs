@@ -258,8 +258,9 @@ async fn serve(
     horizon_known: tokio::sync::oneshot::Receiver<()>,
 ) -> Result<ExitReason> {
     let RunningNode { flags, web, rules, replication, .. } = &**node;
-    let (metrics, readiness, stop) =
-        (parts.metrics.clone(), Arc::clone(&parts.readiness), parts.stop.clone());
+    let metrics = parts.metrics.clone();
+    let readiness = Arc::clone(&parts.readiness);
+    let stop = parts.stop.clone();
     let state = interface::build_api_state(node, parts);
     rules.register_forward_handler(api::ForwardedRequestHandler::new(state.clone()));
 
@@ -328,7 +329,9 @@ async fn wait_until_caught_up(replication: &Replication) {
             return;
         }
 
-        let (ready, groups, left) = (progress.ready, progress.groups, progress.entries_left);
+        let ready = progress.ready;
+        let groups = progress.groups;
+        let left = progress.entries_left;
         tracing::info!(ready, groups, entries_left = left, waits_for = %progress.waits_for, "not caught up yet");
         if !progress.failed.is_empty() {
             // With a failed group, `wait_caught_up` returns immediately, so sleep to avoid a busy

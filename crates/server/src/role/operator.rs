@@ -89,7 +89,8 @@ impl Operator {
         #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
         let env = |name: &str| std::env::var(name).ok();
         let objects = self.objects.lock().clone();
-        let (count, mut rejected) = (objects.len(), BTreeMap::new());
+        let count = objects.len();
+        let mut rejected = BTreeMap::new();
         for (object, converted) in objects {
             let title = object.to_string();
             let outcome = converted.and_then(|converted| match converted {
@@ -255,7 +256,8 @@ impl Operator {
                 Some((reference, Object { kind, namespace, name, spec }))
             },
         );
-        let (found, mut secrets) = (found.collect::<Vec<_>>(), Secrets::default());
+        let found = found.collect::<Vec<_>>();
+        let mut secrets = Secrets::default();
 
         loop {
             let converted = found.iter().map(|(reference, object)| {

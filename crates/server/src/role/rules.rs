@@ -348,7 +348,8 @@ impl Rules {
     /// all problems found. Blocks.
     pub(super) fn prepare(&self, loaded: &LoadedConfig) -> Result<PreparedRules, String> {
         let (mut files, mut groups) = loaded.load_rules(&self.options)?;
-        let (global, defaults) = (&loaded.global, loaded.rule_defaults());
+        let global = &loaded.global;
+        let defaults = loaded.rule_defaults();
         for (title, text) in &loaded.rule_texts {
             let parsed = ruler::load_text(title, text, defaults, &self.options);
             groups.extend(parsed.map_err(|errors| errors.join("; "))?);

@@ -135,7 +135,8 @@ pub(super) async fn serve<M: Mode>(
     let Startup { enabled, web, listeners, initial_fingerprint, loaded } = opened;
     let Components { settings, frontend, federation, sink, scraper, mut registry, final_registry, clock } =
         components;
-    let (start_ms, delta_mode) = (clock.now_ms(), settings.delta_mode);
+    let start_ms = clock.now_ms();
+    let delta_mode = settings.delta_mode;
     let running = Arc::new(Standalone {
         mode,
         flags: flags.clone(),
@@ -159,7 +160,8 @@ pub(super) async fn serve<M: Mode>(
     // This cannot fail: the cell is set only here.
     let _ = final_registry.set(Arc::clone(&registry));
 
-    let (stop, readiness) = (CancellationToken::new(), Arc::new(Readiness::default()));
+    let stop = CancellationToken::new();
+    let readiness = Arc::new(Readiness::default());
     let state = ApiState {
         cardinality: None,
         import_space: None,
@@ -203,7 +205,8 @@ pub(super) async fn serve<M: Mode>(
             })
         },
         runtime_info: {
-            let (running, process) = (Arc::clone(&running), process_info(start_ms));
+            let running = Arc::clone(&running);
+            let process = process_info(start_ms);
             Arc::new(move || {
                 let (reload_success, last_config_ms) = running.reload_state.status();
                 RuntimeInfo {

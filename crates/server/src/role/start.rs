@@ -39,7 +39,8 @@ pub(super) fn load_config(
     let env = |name: &str| std::env::var(name).ok();
     match flags.config_path() {
         Some(file) => config::load_from_sources(sources, &file, &env).map(|mut loaded| {
-            let (old, new) = (&flags.file_values, &loaded.isobar.flags);
+            let old = &flags.file_values;
+            let new = &loaded.isobar.flags;
             let changed: BTreeSet<_> =
                 old.keys().chain(new.keys()).filter(|flag| old.get(*flag) != new.get(*flag)).collect();
             if !changed.is_empty() {

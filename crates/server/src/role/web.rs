@@ -64,7 +64,9 @@ pub(super) async fn watch_files(file: PathBuf, web: WebSource, stop: Cancellatio
             _ = ticks.tick() => {}
         }
 
-        let (path, source, before) = (file.clone(), Arc::clone(&web), last_seen.take());
+        let path = file.clone();
+        let source = Arc::clone(&web);
+        let before = last_seen.take();
         let check = tokio::task::spawn_blocking(move || {
             let current = file_fingerprints(&path);
             if before.is_some_and(|before| before != current) {

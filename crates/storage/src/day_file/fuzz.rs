@@ -17,7 +17,8 @@ pub fn fuzz(data: &[u8]) {
 
     let mut windows = Windows::new((4000, 22_000), 9000, 7000).expect("the windows are valid");
     for is_increase in [false, true] {
-        let (mut reader, mut samples) = (Reader::new(data), SeriesData::default());
+        let mut reader = Reader::new(data);
+        let mut samples = SeriesData::default();
         let Ok(mut timeline) = reader.read_bytes().and_then(Timeline::decode) else { return };
         windows.is_increase = is_increase;
         if timeline

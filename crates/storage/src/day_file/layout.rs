@@ -59,7 +59,8 @@ pub(super) struct RecordBlock {
 impl RecordBlock {
     pub(super) fn decode(block: &[u8], record_numbers: Range<u32>) -> Result<Self, DecodeError> {
         let contents = decode_block(block)?;
-        let (mut reader, mut records) = (Reader::new(&contents), Vec::new());
+        let mut reader = Reader::new(&contents);
+        let mut records = Vec::new();
         for _ in record_numbers.clone() {
             let len = reader.read_bytes()?.len();
             let end = contents.len() - reader.remaining();
@@ -91,7 +92,8 @@ pub(super) struct TableEntry {
 }
 
 pub(super) fn encode_table_page(entries: impl Iterator<Item = TableEntry>) -> Vec<u8> {
-    let (mut out, mut previous) = (Vec::new(), [0; 4]);
+    let mut out = Vec::new();
+    let mut previous = [0; 4];
     for TableEntry { location: (source, slot, reference), record } in entries {
         let numbers = [source.into(), slot.into(), reference.cast_signed(), record.into()];
         numbers
@@ -104,7 +106,8 @@ pub(super) fn encode_table_page(entries: impl Iterator<Item = TableEntry>) -> Ve
 }
 
 pub(super) fn decode_table_page(record: &[u8]) -> Result<Vec<TableEntry>, DecodeError> {
-    let (mut reader, mut numbers) = (Reader::new(record), [0i64; 4]);
+    let mut reader = Reader::new(record);
+    let mut numbers = [0i64; 4];
     let mut entries = Vec::with_capacity(PAGE_SERIES.min(record.len() / 4));
     while !reader.is_empty() {
         for number in &mut numbers {
@@ -207,7 +210,8 @@ impl FileDirectory {
         }
 
         while !reader.is_empty() {
-            let (number, index) = (reader.read_varint32("tenant")?, reader.read_varint32("record")?);
+            let number = reader.read_varint32("tenant")?;
+            let index = reader.read_varint32("record")?;
             directory.tenants.push(TenantEntry {
                 number,
                 index_record: index,

@@ -98,7 +98,8 @@ impl DayFile {
     /// Reads up to `len` bytes at `offset`, verifying the checksums of all blocks that they
     /// overlap.
     pub(crate) fn read_verified(&self, offset: u64, len: u64) -> Result<Vec<u8>, StorageError> {
-        let (directory, size) = (self.load_directory()?, self.record.id.size);
+        let directory = self.load_directory()?;
+        let size = self.record.id.size;
         let (offset, until) = (offset.min(size), offset.saturating_add(len).min(size));
 
         let first_block = directory.block_ends.partition_point(|(_, end)| *end <= offset);
@@ -244,7 +245,8 @@ impl DayReader {
         let pages = &self.directory.pages;
         let next_page = pages.partition_point(|(first, _)| *first <= (location.0, location.1)).max(1);
         let end = pages.get(next_page).map_or((u32::MAX, 0, 0), |((source, slot), _)| (*source, *slot, 0));
-        let (next_position, page) = (self.next_position, self.load_table_page(next_page - 1)?);
+        let next_position = self.next_position;
+        let page = self.load_table_page(next_page - 1)?;
         let is_at_next_position = page.get(next_position).is_some_and(|entry| entry.location == location);
         let position = if is_at_next_position {
             next_position
@@ -350,7 +352,8 @@ pub(crate) struct SeriesScan {
 impl SeriesScan {
     /// Starts a scan that can read only the series of `tenants`.
     pub(crate) fn new(file: &Arc<DayFile>, tenants: &[u32]) -> Result<Self, StorageError> {
-        let (reader, mut indexes) = (DayReader::new(file)?, Vec::new());
+        let reader = DayReader::new(file)?;
+        let mut indexes = Vec::new();
         for tenant in tenants {
             indexes.extend(file.load_index(*tenant)?.map(|index| (*tenant, index)));
         }

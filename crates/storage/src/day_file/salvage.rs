@@ -45,7 +45,8 @@ pub(crate) fn salvage_file(
             format!("; {lost} of its series are lost")
         });
 
-        let (key, mut batch) = (file_key(file.day, recorded.0), Batch::default());
+        let key = file_key(file.day, recorded.0);
+        let mut batch = Batch::default();
         match id {
             Some(id) => batch.put(Family::Index, key, FileRecord { id, ..file.record }.encode()),
             None => batch.delete(Family::Index, key),
@@ -76,8 +77,10 @@ fn copy_intact_series(file: &Arc<DayFile>) -> Result<(Option<FileId>, Option<u64
         tenants.extend(none_if_corrupt(file.load_index(tenant))?.map(|_| tenant));
     }
 
-    let (mut scan, mut writer) = (SeriesScan::new(file, &tenants)?, DayWriter::new(&file.shard, file.day)?);
-    let (mut data, mut lost) = (SeriesData::default(), 0);
+    let mut scan = SeriesScan::new(file, &tenants)?;
+    let mut writer = DayWriter::new(&file.shard, file.day)?;
+    let mut data = SeriesData::default();
+    let mut lost = 0;
     loop {
         match none_if_corrupt(scan.next(&mut data))? {
             Some(Some(series)) => _ = writer.add_series(&series, &data)?,

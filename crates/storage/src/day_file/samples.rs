@@ -36,7 +36,8 @@ fn put_length_prefixed(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 }
 
 pub(super) fn encode_timeline(timestamps: &[i64], encoder: &mut Encoder) -> Vec<u8> {
-    let (mut out, mut last) = (Vec::new(), 0i64);
+    let mut out = Vec::new();
+    let mut last = 0i64;
     put_varint(&mut out, timestamps.len() as u64);
     for chunk in timestamps.chunks(CHUNK_ROWS) {
         for timestamp in [chunk[0], chunk[chunk.len() - 1]] {
@@ -49,7 +50,8 @@ pub(super) fn encode_timeline(timestamps: &[i64], encoder: &mut Encoder) -> Vec<
 
 /// Appends the chunks of a series, all of whose timestamps are in `timeline`.
 pub(super) fn encode_series(data: &SeriesData, timeline: &[i64], encoder: &mut Encoder, out: &mut Vec<u8>) {
-    let (mut body, mut from) = (Vec::new(), 0);
+    let mut body = Vec::new();
+    let mut from = 0;
     for (number, chunk) in timeline.chunks(CHUNK_ROWS).enumerate() {
         let rows = from..data.timestamps.partition_point(|timestamp| Some(timestamp) <= chunk.last());
         from = rows.end;
@@ -145,11 +147,14 @@ pub(super) struct ChunkScratch {
 impl Timeline {
     pub(super) fn decode(record: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(record);
-        let (mut remaining_rows, mut last, mut chunks) = (reader.read_varint()? as usize, 0i64, Vec::new());
+        let mut remaining_rows = reader.read_varint()? as usize;
+        let mut last = 0i64;
+        let mut chunks = Vec::new();
         while remaining_rows > 0 {
             let first = last.wrapping_add(reader.read_signed()?);
             last = first.wrapping_add(reader.read_signed()?);
-            let (rows, encoded) = (remaining_rows.min(CHUNK_ROWS), reader.read_bytes()?.to_vec());
+            let rows = remaining_rows.min(CHUNK_ROWS);
+            let encoded = reader.read_bytes()?.to_vec();
             chunks.push(TimeChunk { first, last, rows, encoded, timestamps: Vec::new(), in_windows: None });
             remaining_rows -= rows;
         }
@@ -281,7 +286,8 @@ impl TimeChunk {
             timestamps.iter_mut().for_each(|position| *position = self.timestamps[*position as usize]);
             timestamps
         };
-        let (rows, old_len) = (rows_in_range(timestamps, range), out.timestamps.len());
+        let rows = rows_in_range(timestamps, range);
+        let old_len = out.timestamps.len();
 
         if flags & HISTOGRAMS != 0 {
             read_positions(&mut body, timestamps.len(), numbers)?;
@@ -323,7 +329,8 @@ fn rows_in_range(timestamps: &[i64], range: TimeRange) -> Range<usize> {
 
 /// Returns the runs of rows that lie in both `range` and a window, and their timestamps.
 fn runs_in_windows(timestamps: &[i64], range: TimeRange, windows: &Windows) -> (Vec<Range<usize>>, Vec<i64>) {
-    let (mut rows, mut runs) = (rows_in_range(timestamps, range), Vec::with_capacity(16));
+    let mut rows = rows_in_range(timestamps, range);
+    let mut runs = Vec::with_capacity(16);
     while let Some(window) =
         timestamps[rows.clone()].first().and_then(|timestamp| windows.first_ending_from(*timestamp))
     {

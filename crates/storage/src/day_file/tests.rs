@@ -15,7 +15,8 @@ fn arbitrary_counter() -> impl Strategy<Value = (Vec<i64>, SeriesData)> {
     (1usize..2500, prop::collection::vec((0usize..2500, 0u8..3), 0..4), 0u32..3).prop_map(
         |(rows, events, slope)| {
             let timeline: Vec<i64> = (0..rows as i64).map(|row| row * 10 + row * row % 3).collect();
-            let (mut data, mut value) = (SeriesData::default(), 5.0);
+            let mut data = SeriesData::default();
+            let mut value = 5.0;
             // Events at the edges of chunks are the interesting ones.
             let has_event = |row: usize, kind| {
                 events.iter().any(|(at, event_kind)| {
@@ -76,7 +77,8 @@ proptest! {
     fn windowed_reads_return_all_needed_samples(
         series in arbitrary_counter(), end in -100i64..30_000, step in 1i64..12_000, width in 1i64..30_000, count in 1i64..9, is_increase: bool,
     ) {
-        let (encoded, last) = (encode(&series), end + step * (count - 1));
+        let encoded = encode(&series);
+        let last = end + step * (count - 1);
         prop_assert_eq!(samples_in_window(&decode(&encoded, TimeRange::ALL, None).unwrap(), TimeRange::ALL), samples_in_window(&series.1, TimeRange::ALL));
         for width in [width, width / 50 + 1] {
             let mut windows = Windows::new((end, last), step, width).unwrap();

@@ -143,7 +143,8 @@ impl DayWriter {
         }
 
         self.select_timeline(&data.timestamps);
-        let ((timeline, timestamps), start) = (&self.timelines[0], self.run.len());
+        let (timeline, timestamps) = &self.timelines[0];
+        let start = self.run.len();
         put_varint(&mut self.run, (*timeline).into());
         samples::encode_series(data, timestamps, &mut self.encoder, &mut self.run);
         let record = &self.run[start..];
@@ -158,7 +159,8 @@ impl DayWriter {
         index.insert(self.series.len() as u32, &series.labels);
         *min_time = (*min_time).min(*oldest);
 
-        let (entry, size) = (TableEntry { location: series.location, record: 0 }, record.len() as u64);
+        let entry = TableEntry { location: series.location, record: 0 };
+        let size = record.len() as u64;
         let bytes = start as u64..start as u64 + size;
         self.series.push(PendingSeries { entry, metric, bytes, checksum: crc32c::crc32c(record) });
 
@@ -200,7 +202,8 @@ impl DayWriter {
     fn spill_run(&mut self) -> Result<(), StorageError> {
         let mut sorted = Vec::with_capacity(self.run.len());
         for position in self.positions_by_metric(self.spilled.0) {
-            let (bytes, start) = (&mut self.series[position].bytes, self.spilled.1 + sorted.len() as u64);
+            let bytes = &mut self.series[position].bytes;
+            let start = self.spilled.1 + sorted.len() as u64;
             sorted.extend_from_slice(&self.run[bytes.start as usize..bytes.end as usize]);
             *bytes = start..self.spilled.1 + sorted.len() as u64;
         }

@@ -392,7 +392,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
     }
 
     let decision = if kind == EntryKind::Delete as u8 {
-        let (after, until) = (reader.read_signed()?, reader.read_signed()?);
+        let after = reader.read_signed()?;
+        let until = reader.read_signed()?;
         Decision::Delete { refs: read_refs(&mut reader)?, after, until }
     } else if kind == EntryKind::Retention as u8 {
         Decision::Retention { floor: reader.read_signed()? }
@@ -421,7 +422,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<(EntryHeader, Entry<'_>), DecodeErr
 }
 
 fn read_fence(reader: &mut Reader<'_>) -> Result<Fence, DecodeError> {
-    let (epoch, from) = (reader.read_varint()?, reader.read_signed()?);
+    let epoch = reader.read_varint()?;
+    let from = reader.read_signed()?;
     let count = reader.read_count(1)?;
     let buckets = (0..count).map(|_| read_bucket(reader)).collect::<Result<_, _>>()?;
     Ok(Fence { buckets, epoch, from })
@@ -474,7 +476,8 @@ impl<'a> WriteReader<'a> {
         let mut series = Vec::with_capacity(n_series);
         for _ in 0..n_series {
             let reference = reader.read_varint()?;
-            let (source, slot) = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
+            let source = reader.read_varint32("source")?;
+            let slot = reader.read_varint32("slot")?;
             let labels = Labels::from_canonical(reader.read_bytes()?)
                 .map_err(|_: LabelError| reader.invalid_field("labels"))?;
             series.push(SeriesDef { reference, source, slot, labels });
@@ -503,7 +506,8 @@ impl<'a> WriteReader<'a> {
         let mark = match reader.read_u8()? {
             0 => None,
             1 => {
-                let (target, timestamp) = (reader.read_u64()?, reader.read_signed()?);
+                let target = reader.read_u64()?;
+                let timestamp = reader.read_signed()?;
                 let mut slots = || -> Result<Vec<SlotId>, DecodeError> {
                     let count = reader.read_count(2)?;
                     (0..count)

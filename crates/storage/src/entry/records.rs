@@ -162,7 +162,8 @@ impl RecordEncoder {
             last_row = row;
             out.push(u8::from(inherit));
             put_varint(out, listed.len() as u64);
-            let (mut last_position, mut last_start) = (0, 0i64);
+            let mut last_position = 0;
+            let mut last_start = 0i64;
             for (position, start) in listed {
                 put_varint(out, u64::from(position - last_position));
                 put_signed(out, start.wrapping_sub(last_start));
@@ -249,7 +250,8 @@ pub(super) fn read_starts(reader: &mut Reader<'_>) -> Result<Vec<RowStarts>, Dec
 
         let count = reader.read_count(2)?;
         let mut listed = Vec::with_capacity(count);
-        let (mut position, mut start) = (0u32, 0i64);
+        let mut position = 0u32;
+        let mut start = 0i64;
         for _ in 0..count {
             let step = reader.read_varint32("position")?;
             position = position.checked_add(step).ok_or_else(|| reader.invalid_field("position"))?;

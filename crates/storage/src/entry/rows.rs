@@ -77,7 +77,8 @@ impl RowEncoder {
         put_signed(out, timestamp.wrapping_sub(self.last_timestamp));
         self.last_timestamp = timestamp;
 
-        let (first, last) = (slots.first().copied().unwrap_or(0), slots.last().copied().unwrap_or(0));
+        let first = slots.first().copied().unwrap_or(0);
+        let last = slots.last().copied().unwrap_or(0);
         let width = (last - first) as usize + 1;
         let set_encoding = match base {
             Base::Applied { .. } if has_same_slots => SET_SAME,

@@ -75,7 +75,8 @@ pub(crate) fn decode(reader: &mut Reader<'_>, bases: &[u64], out: &mut Vec<u64>)
 }
 
 fn encode_delta(base: u64, value: u64) -> (u8, u64) {
-    let (b, v) = (f64::from_bits(base), f64::from_bits(value));
+    let b = f64::from_bits(base);
+    let v = f64::from_bits(value);
     if let (Some(from), Some(to)) = (as_exact_integer(b), as_exact_integer(v)) {
         let delta = zigzag(to - from);
         match significant_bytes(delta) {

@@ -37,7 +37,8 @@ impl ExemplarBudget {
     /// Returns whether a shard with `shard_count` exemplars must drop some: the node is over the
     /// limit, and the shard has more than an equal share.
     fn is_exceeded_by(&self, shard_count: usize) -> bool {
-        let (max, used) = (self.max.load(Ordering::Relaxed), self.used.load(Ordering::Relaxed));
+        let max = self.max.load(Ordering::Relaxed);
+        let used = self.used.load(Ordering::Relaxed);
         used > max && shard_count > max / self.shards.load(Ordering::Relaxed).max(1)
     }
 }
@@ -128,7 +129,9 @@ impl Drop for Exemplars {
 impl Exemplars {
     pub(crate) fn new(budget: Arc<ExemplarBudget>) -> Self {
         budget.shards.fetch_add(1, Ordering::Relaxed);
-        let (tenants, visible, by_size) = (BTreeMap::new(), HashMap::new(), BTreeSet::new());
+        let tenants = BTreeMap::new();
+        let visible = HashMap::new();
+        let by_size = BTreeSet::new();
         Self { tenants, visible, by_size, n_visible: 0, removed: Vec::new(), budget }
     }
 
@@ -324,7 +327,8 @@ mod tests {
         let budgets = [0, 10, 20_000, usize::MAX].map(ExemplarBudget::new);
         let mut replicas = budgets.map(Exemplars::new);
         for i in 0..WINDOW as i64 * 2 {
-            let (reference, next) = ((i % 7) as u64, exemplar(i / 3, 0.0, "x"));
+            let reference = (i % 7) as u64;
+            let next = exemplar(i / 3, 0.0, "x");
             let decisions: Vec<ExemplarDecision> =
                 replicas.iter().map(|e| e.classify_exemplar(0, reference, &next)).collect();
             assert!(decisions.iter().all(|j| *j == decisions[0]), "{i}: {decisions:?}");

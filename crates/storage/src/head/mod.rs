@@ -290,7 +290,8 @@ impl Head {
     /// newest exemplar.
     pub(crate) fn add_exemplar(&mut self, source: u32, slot: u32, exemplar: Exemplar) -> ExemplarDecision {
         let state = &self.sources[source];
-        let (tenant, sid) = (state.tenant, state.slots[slot as usize].series);
+        let tenant = state.tenant;
+        let sid = state.slots[slot as usize].series;
         if sid == NO_SERIES {
             // The series is no longer in memory, so its exemplars are not queried any more.
             return ExemplarDecision::OutOfOrder;
@@ -368,7 +369,8 @@ impl Head {
                 continue;
             };
 
-            let (mut n_in_tile, mut n_evicted) = (0, 0);
+            let mut n_in_tile = 0;
+            let mut n_evicted = 0;
             for slot in source.slots.iter().filter(|slot| slot.last_timestamp >= tile_start) {
                 n_in_tile += 1;
                 // The result must not depend on whether this replica still has the series in

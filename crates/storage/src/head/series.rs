@@ -81,7 +81,8 @@ impl SeriesTable {
         let hash = split_hash(labels.hash128());
         let series = Series { hash, reference, source, slot, tenant, evicted };
         let sid = self.series.insert(series);
-        let (block, offset) = (reference as usize / REF_BLOCK_LEN, reference as usize % REF_BLOCK_LEN);
+        let block = reference as usize / REF_BLOCK_LEN;
+        let offset = reference as usize % REF_BLOCK_LEN;
         self.by_ref.entry(block).or_insert_with(|| Box::new([NONE; REF_BLOCK_LEN]))[offset] = sid;
         sid
     }
@@ -146,7 +147,8 @@ impl SeriesTable {
             return;
         }
         series.evicted = true;
-        let (hash, tenant) = (series.hash, series.tenant);
+        let hash = series.hash;
+        let tenant = series.tenant;
         if let Ok(entry) = self.by_hash.find_entry(table_hash(hash, tenant), |other| *other == sid) {
             entry.remove();
         }

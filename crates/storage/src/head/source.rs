@@ -209,7 +209,8 @@ impl Source {
         if self.tile.is_none() {
             self.opened = clock;
         }
-        let (sparse, slots) = (self.sparse, self.slots.len());
+        let sparse = self.sparse;
+        let slots = self.slots.len();
         let tile = self.tile.get_or_insert_with(|| Arc::new(Tile::new(sparse, slots)));
         Arc::make_mut(tile)
     }
@@ -404,7 +405,8 @@ pub(crate) fn build_pages(
 
             let mut bytes = Vec::new();
             if let Ok(summary) = builder.finish(&mut bytes) {
-                let (min_time, max_time) = (summary.min_time, summary.max_time);
+                let min_time = summary.min_time;
+                let max_time = summary.max_time;
                 emit(BuiltPage { group, day: day_of(min_time), min_time, max_time, bytes: bytes.into() });
             }
             match next_page_start {

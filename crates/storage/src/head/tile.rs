@@ -370,7 +370,8 @@ impl DenseTile {
     }
 
     fn grow_slots(&mut self, slots: usize) {
-        let (stride, words) = (slots, slots.div_ceil(64));
+        let stride = slots;
+        let words = slots.div_ceil(64);
         let rows = self.timestamps.len();
         let mut values = Vec::with_capacity(rows.next_multiple_of(TARGET_ROWS / 4) * stride);
         let mut present = Vec::with_capacity(rows.next_multiple_of(TARGET_ROWS / 4) * words);
@@ -437,7 +438,8 @@ mod tests {
     use super::*;
 
     fn slot_samples(tile: &Tile, slot: u32) -> Vec<(i64, u64)> {
-        let (mut timestamps, mut values) = (Vec::new(), Vec::new());
+        let mut timestamps = Vec::new();
+        let mut values = Vec::new();
         tile.read_series(slot, &(i64::MIN..=i64::MAX), &mut timestamps, &mut values);
         timestamps.into_iter().zip(values.into_iter().map(f64::to_bits)).collect()
     }

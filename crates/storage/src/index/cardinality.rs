@@ -12,7 +12,8 @@ impl MemIndex {
         excluded: &'a RoaringBitmap,
     ) -> impl Iterator<Item = (&'a str, &'a str, u64)> {
         self.pairs_in_use().filter_map(|pair| {
-            let ((name, value), series) = (self.name_and_value(pair), pair.postings.len_without(excluded));
+            let (name, value) = self.name_and_value(pair);
+            let series = pair.postings.len_without(excluded);
             (series > 0).then_some((name, value, series))
         })
     }

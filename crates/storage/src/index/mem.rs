@@ -126,7 +126,8 @@ impl MemIndex {
     pub fn insert_consecutive<'a>(&mut self, first: u32, series: impl IntoIterator<Item = &'a Labels>) {
         // For each label position of the previous series: the pair with the start of its run, and
         // the pair's number.
-        let (mut runs, mut numbers) = (Vec::new(), Vec::new());
+        let mut runs = Vec::new();
+        let mut numbers = Vec::new();
         let mut ordinal = first;
         for labels in series {
             let mut len = 0;
@@ -262,7 +263,9 @@ impl MemIndex {
         let wanted = names.map(numbers);
 
         // Adjacent series mostly have the same projected labels, and then share one allocation.
-        let (mut pairs, mut last_pairs, mut last_labels) = (Vec::new(), Vec::new(), Labels::empty());
+        let mut pairs = Vec::new();
+        let mut last_pairs = Vec::new();
+        let mut last_labels = Labels::empty();
         move |ordinal| {
             let Some(wanted) = &wanted else { return self.series_labels(ordinal) };
             pairs.clear();
@@ -414,8 +417,8 @@ impl IndexView for MemIndex {
         let capacity = values.len().min(8 * VALUE_BATCH_LEN);
         let mut witnesses =
             Witnesses { terms: StringList::with_capacity(capacity), series: Vec::with_capacity(capacity) };
-        let (mut wanted_values, mut candidates) =
-            (Vec::with_capacity(VALUE_BATCH_LEN), Vec::with_capacity(VALUE_BATCH_LEN));
+        let mut wanted_values = Vec::with_capacity(VALUE_BATCH_LEN);
+        let mut candidates = Vec::with_capacity(VALUE_BATCH_LEN);
         let pair_of = |value: &ValueRef| &self.pairs[value.pair];
 
         for batch in values.batches(VALUE_BATCH_LEN) {

@@ -69,7 +69,8 @@ pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), Inde
             let mut previous: &[u8] = &[];
             for (index_in_group, value) in group_values.iter().enumerate() {
                 value_numbers.insert(value.pair, checked_u32(group * VALUES_PER_GROUP + index_in_group)?);
-                let (pair, value) = (index.pair_at(value.pair), name.values[*value].as_bytes());
+                let pair = index.pair_at(value.pair);
+                let value = name.values[*value].as_bytes();
                 let shared = previous.iter().zip(value).take_while(|(a, b)| a == b).count();
                 push_varint(&mut block, shared as u64);
                 push_varint(&mut block, (value.len() - shared) as u64);
@@ -159,8 +160,10 @@ fn write_forward(
     let all_series = index.series_bitmap();
     let groups = checked_usize(all_series.len())?.div_ceil(SERIES_PER_GROUP);
     let mut out = vec![0; 4 * groups];
-    let (mut shape, mut values) = (Vec::new(), Vec::new());
-    let (mut previous_shape, mut previous_values) = (u32::MAX, Vec::new());
+    let mut shape = Vec::new();
+    let mut values = Vec::new();
+    let mut previous_shape = u32::MAX;
+    let mut previous_values = Vec::new();
 
     for (row, ordinal) in all_series.iter().enumerate() {
         if row % SERIES_PER_GROUP == 0 {

@@ -49,15 +49,20 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
             return Err(IndexError::Format("length"));
         }
 
-        let (found, expected) = (read_u32_at(block, 4)?, crc32c::crc32c(&block[8..]));
+        let found = read_u32_at(block, 4)?;
+        let expected = crc32c::crc32c(&block[8..]);
         if found != expected {
             return Err(IndexError::Checksum { found, expected });
         }
 
         let header_field = |i: usize| read_u32_at(block, 12 + 4 * i).map(|n| n as usize);
-        let (n_names, n_series, n_shapes) = (header_field(0)?, header_field(1)?, header_field(2)?);
-        let (shapes_offset, postings_offset, forward_offset, all_offset) =
-            (header_field(3)?, header_field(4)?, header_field(5)?, header_field(6)?);
+        let n_names = header_field(0)?;
+        let n_series = header_field(1)?;
+        let n_shapes = header_field(2)?;
+        let shapes_offset = header_field(3)?;
+        let postings_offset = header_field(4)?;
+        let forward_offset = header_field(5)?;
+        let all_offset = header_field(6)?;
         let all_series = deserialize_bitmap(block.get(all_offset..).ok_or(IndexError::Format("offset"))?)?;
         let ordered = shapes_offset <= postings_offset
             && postings_offset <= forward_offset
@@ -128,7 +133,8 @@ impl<B: AsRef<[u8]>> SealedIndex<B> {
     /// Returns the group that would contain `value`. All values at or after `value` are in this
     /// group or later ones.
     fn find_group(&self, name: NameEntry<'_>, value: &str) -> Result<usize, IndexError> {
-        let (mut low, mut high) = (0, name.n_values.div_ceil(VALUES_PER_GROUP));
+        let mut low = 0;
+        let mut high = name.n_values.div_ceil(VALUES_PER_GROUP);
         while high - low > 1 {
             let middle = low.midpoint(high);
             let mut values = self.open_group(name, middle)?;
@@ -198,7 +204,8 @@ impl GroupReader<'_> {
         self.text.extend_from_slice(self.reader.take(suffix_len)?);
 
         let packed = self.reader.read_varint()?;
-        let (kind, rest) = (packed & 3, packed >> 2);
+        let kind = packed & 3;
+        let rest = packed >> 2;
         let location = match kind {
             SINGLE => {
                 PostingsLocation::Single(u32::try_from(rest).map_err(|_| IndexError::Format("ordinal"))?)
@@ -227,7 +234,8 @@ impl<B: AsRef<[u8]>> IndexView for SealedIndex<B> {
     }
 
     fn find_name(&self, name: &str) -> Result<Option<u32>, IndexError> {
-        let (mut low, mut high) = (0, self.n_names);
+        let mut low = 0;
+        let mut high = self.n_names;
         while low < high {
             let middle = low.midpoint(high);
             match self.name_entry(middle)?.text.cmp(name) {

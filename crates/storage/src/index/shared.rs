@@ -125,7 +125,8 @@ mod tests {
 
     #[test]
     fn series_inserted_during_a_read_is_visible_to_later_readers() {
-        let (shared, mut bytes) = (index_with_backlog(), Vec::new());
+        let shared = index_with_backlog();
+        let mut bytes = Vec::new();
         shared.append_label_bytes(1, &mut bytes);
         assert_eq!((shared.labels(1), &bytes[..]), (labels(1), labels(1).as_bytes()));
         assert_eq!(shared.read().labels(1), Ok(Some(labels(1))));
@@ -138,7 +139,8 @@ mod tests {
 
     #[test]
     fn inline_query_leaves_the_backlog_to_another_thread() {
-        let (shared, budget) = (index_with_backlog(), QueryBudget::unlimited());
+        let shared = index_with_backlog();
+        let budget = QueryBudget::unlimited();
         let len = || shared.read_with_budget(&budget).map(|index| index.len()).ok();
         assert_eq!(budget.try_inline(10, len), None);
         assert_eq!(len(), Some(2));
@@ -148,7 +150,8 @@ mod tests {
     #[test]
     fn readers_miss_no_series_and_the_backlog_is_bounded() {
         const N_SERIES: u32 = 3 * MAX_BACKLOG as u32;
-        let (shared, added) = (SharedIndex::default(), AtomicU32::new(0));
+        let shared = SharedIndex::default();
+        let added = AtomicU32::new(0);
         let first_reader = shared.read();
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| {

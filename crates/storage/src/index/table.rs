@@ -102,14 +102,15 @@ impl LabelTable {
             Entry::Vacant(vacant) => vacant,
         };
 
-        let (text, value) = (index.name_text(pair.0)?, index.value_text(pair.0, pair.1)?);
+        let text = index.name_text(pair.0)?;
+        let value = index.value_text(pair.0, pair.1)?;
         let name = *self.name_numbers.entry_ref(text).or_insert(self.names.len());
         if name == self.names.len() {
             self.names.push(text.to_owned());
         }
 
-        let (start, hash) =
-            (self.values.len(), xxh3_64_with_seed(value.as_bytes(), xxh3_64(text.as_bytes())));
+        let start = self.values.len();
+        let hash = xxh3_64_with_seed(value.as_bytes(), xxh3_64(text.as_bytes()));
         self.values.push_str(&value);
         self.labels.push(TableLabel { name, hash, value: start..self.values.len() });
         Ok(*vacant.insert(self.labels.len() as u32 - 1))

@@ -141,7 +141,8 @@ proptest! {
         queries in prop::collection::vec(prop::collection::vec(any_matcher(), 0..4), 1..8),
         one_by_one in any::<bool>(),
     ) {
-        let (mut index, mut model) = (MemIndex::new(), Model::new());
+        let mut index = MemIndex::new();
+        let mut model = Model::new();
         let mut next = 0;
         for (labels, gap) in series {
             next += gap * 40 + 1;
@@ -173,7 +174,8 @@ proptest! {
 
 #[test]
 fn large_indexes_match_a_linear_scan() {
-    let (mut index, mut model) = (MemIndex::new(), Model::new());
+    let mut index = MemIndex::new();
+    let mut model = Model::new();
     for i in 0..9000u32 {
         let labels = Labels::from_pairs([
             ("__name__", format!("metric_{}", i % 60)),
@@ -233,7 +235,8 @@ fn pair_counts_skip_excluded_series() {
 fn format_md_sealed_index_example_round_trips() {
     let bytes = crate::page::example::example_bytes("sealed index");
     let sealed = SealedIndex::open(&bytes).unwrap();
-    let (mut index, mut model) = (MemIndex::new(), Model::new());
+    let mut index = MemIndex::new();
+    let mut model = Model::new();
     for (ordinal, (name, job)) in (0..).zip([("up", "a"), ("up", "b"), ("down", "a")]) {
         let labels = Labels::from_pairs([("__name__", name), ("job", job)]).unwrap();
         index.insert(ordinal, &labels);
@@ -263,7 +266,8 @@ fn batch_insert_equals_single_inserts() {
         })
         .collect();
 
-    let (mut single, mut batched) = (MemIndex::new(), MemIndex::new());
+    let mut single = MemIndex::new();
+    let mut batched = MemIndex::new();
     (9..).zip(&series).for_each(|(ordinal, labels)| single.insert(ordinal, labels));
     (9..)
         .step_by(512)

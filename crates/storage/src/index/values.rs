@@ -141,7 +141,9 @@ mod tests {
             rounds in prop::collection::vec((prop::collection::vec("[abé]{1,6}", 0..120), 1..5u32), 1..5),
             prefix in "[abé]{0,2}",
         ) {
-            let (mut values, mut model, mut pairs) = (LabelValues::default(), BTreeMap::new(), 0..);
+            let mut values = LabelValues::default();
+            let mut model = BTreeMap::new();
+            let mut pairs = 0..;
             for (texts, every) in rounds {
                 for (text, pair) in texts.into_iter().zip(&mut pairs) {
                     model.entry(text).or_insert_with_key(|text| values.insert(pair, text));

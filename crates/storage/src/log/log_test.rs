@@ -284,7 +284,8 @@ fn one_flipped_bit_affects_at_most_one_group() {
     let mut used = 0;
     files.corrupt_file(&name, |bytes| used = bytes.iter().rposition(|&b| b != 0).expect("used") + 1);
 
-    let (mut repaired, mut rejected) = (0, 0);
+    let mut repaired = 0;
+    let mut rejected = 0;
     for offset in (0..used).step_by(3) {
         let files = files.independent_copy();
         files.corrupt_file(&name, |bytes| bytes[offset] ^= 1 << (offset % 8));

@@ -361,7 +361,8 @@ impl Wal {
         };
 
         for (position, entry) in entries.iter().enumerate() {
-            let (index, bytes) = (entry.id.index, entry.bytes.len());
+            let index = entry.id.index;
+            let bytes = entry.bytes.len();
             if bytes > Self::MAX_ENTRY {
                 return Err(LogError::TooLong { group, index, bytes, limit: Self::MAX_ENTRY });
             }

@@ -259,7 +259,9 @@ impl Shared {
         from: u64,
         max_bytes: u64,
     ) -> Result<(u64, Option<u64>), LogError> {
-        let (mut to_read, mut bytes, mut next) = (Vec::new(), 0, None);
+        let mut to_read = Vec::new();
+        let mut bytes = 0;
+        let mut next = None;
         {
             let state = self.state.lock();
             let Some(group_log) = state.groups.get(&group) else { return Ok((0, None)) };

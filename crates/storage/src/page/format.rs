@@ -147,7 +147,8 @@ impl PageTable<PackedEntry> {
         }
 
         let (bytes, checksum) = page.split_last_chunk::<CHECKSUM_LEN>().ok_or(PageError::Format("length"))?;
-        let (found, expected) = (u32::from_le_bytes(*checksum), crc32c::crc32c(bytes));
+        let found = u32::from_le_bytes(*checksum);
+        let expected = crc32c::crc32c(bytes);
         if found != expected {
             return Err(PageError::Checksum { found, expected });
         }
@@ -184,7 +185,8 @@ impl PageTable<PackedEntry> {
         }
 
         let mut series = vec![PackedEntry::new(0, 0, 0, columns[0].rows, 0); n_series];
-        let (mut rest, mut next_slot) = (&mut series[..], 0u64);
+        let mut rest = &mut series[..];
+        let mut next_slot = 0u64;
         loop {
             let n_simple = read_simple_entries(&mut reader, next_slot, rest);
             next_slot += n_simple as u64;
@@ -233,7 +235,9 @@ impl PageTable<PackedEntry> {
 #[inline(never)]
 fn read_simple_entries(reader: &mut Reader<'_>, first_slot: u64, entries: &mut [PackedEntry]) -> usize {
     let Ok(end) = u32::try_from(first_slot + entries.len() as u64) else { return 0 };
-    let (bytes, mut offset, mut count) = (reader.bytes, reader.offset, 0);
+    let bytes = reader.bytes;
+    let mut offset = reader.offset;
+    let mut count = 0;
     for (slot, entry) in (first_slot as u32..end).zip(entries) {
         let Some(&[0, low, high]) = bytes.get(offset..offset + 3) else { break };
         if low & high >= 0x80 {

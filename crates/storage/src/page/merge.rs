@@ -102,7 +102,8 @@ impl MergedSeries {
         until: i64,
         builder: &mut PageBuilder,
     ) -> Result<(), PageError> {
-        let (row, row_end) = (self.rows_until(after), self.rows_until(until));
+        let row = self.rows_until(after);
+        let row_end = self.rows_until(until);
         let is_in_page = |position: u32| (row..row_end).contains(&(position as usize));
         let offset = u32::try_from(row).map_err(|_| PageError::Format("number of rows"))?;
         let histograms: Vec<_> = self

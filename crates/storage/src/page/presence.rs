@@ -18,7 +18,8 @@ pub(super) fn write(column: &[i64], subset: &[i64], out: &mut Vec<u8>) -> bool {
 
     let start = out.len();
     let mut runs: Vec<(usize, usize)> = Vec::new();
-    let (mut n_matched, mut present) = (0, 0);
+    let mut n_matched = 0;
+    let mut present = 0;
     let mut missing = 0;
     for timestamp in column {
         if subset.get(n_matched) == Some(timestamp) {

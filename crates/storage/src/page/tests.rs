@@ -226,7 +226,8 @@ proptest! {
         }
         if let Some((page, _)) = build_page(PageMeta::in_order(LogIndex(7)), &content) {
             let excerpt = PageReader::open(&page).unwrap().to_excerpt(slots).unwrap();
-            let (mut whole, found) = (read_page(&page, TimeRange::ALL), read_opened_page(&excerpt, TimeRange::ALL));
+            let mut whole = read_page(&page, TimeRange::ALL);
+            let found = read_opened_page(&excerpt, TimeRange::ALL);
             prop_assert!(found.iter().all(|(slot, series)| whole[slot] == *series));
             whole.retain(|slot, _| slots & slot_bit(*slot) != 0);
             prop_assert!(whole.keys().all(|slot| found.contains_key(slot)) && found.len() <= 2 * whole.len());

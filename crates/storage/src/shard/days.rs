@@ -270,7 +270,8 @@ impl Shard {
 
     /// Returns the approximate size of a day's data on disk, in bytes.
     pub fn day_bytes(&self, day: i64) -> u64 {
-        let (prefix, stored) = (keys::day_prefix(day, self.id), self.days.get(day));
+        let prefix = keys::day_prefix(day, self.id);
+        let stored = self.days.get(day);
         let families = [Family::Pages, Family::Index].into_iter().filter(|_| stored.has_pages);
         families
             .map(|family| self.prefix_bytes(family, &prefix))

@@ -225,7 +225,8 @@ pub(crate) fn file_key(day: i64, shard: ShardId) -> Vec<u8> {
 
 /// Returns the shard and day of a key built by [`file_key`], or `None` for any other key.
 pub(crate) fn parse_file_key(key: &[u8]) -> Option<(ShardId, i64)> {
-    let (day, shard) = (day_of_key(key)?, ShardId(u32::from_be_bytes(key.get(5..9)?.try_into().ok()?)));
+    let day = day_of_key(key)?;
+    let shard = ShardId(u32::from_be_bytes(key.get(5..9)?.try_into().ok()?));
     (key == file_key(day, shard)).then_some((shard, day))
 }
 

@@ -151,7 +151,8 @@ struct SeriesRecord {
 
 fn read_series(body: &[u8]) -> Result<SeriesRecord, DecodeError> {
     let mut reader = Reader::new(body);
-    let (source, slot) = (reader.read_varint32("source")?, reader.read_varint32("slot")?);
+    let source = reader.read_varint32("source")?;
+    let slot = reader.read_varint32("slot")?;
     let is_evicted = reader.read_u8()? != 0;
     let labels = Labels::from_canonical(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
     Ok(SeriesRecord { source, slot, is_evicted, labels })
@@ -168,7 +169,8 @@ const LEGACY_EXEMPLAR_KEY_LEN: usize = 13;
 
 fn read_exemplar(body: &[u8]) -> Result<NumberedExemplar, DecodeError> {
     let mut reader = Reader::new(body);
-    let (number, reference) = (reader.read_varint()?, reader.read_varint()?);
+    let number = reader.read_varint()?;
+    let reference = reader.read_varint()?;
     let timestamp = reader.read_signed()?;
     let value = f64::from_bits(reader.read_u64()?);
     let labels = Labels::from_canonical(reader.read_bytes()?).map_err(|_| reader.invalid_field("labels"))?;
@@ -281,7 +283,8 @@ pub(crate) fn load_head(
         let mut reader = Reader::new(&body);
         let read = |reader: &mut Reader<'_>| -> Result<MetricMetadata, DecodeError> {
             let kind = MetricKind::from_number(u64::from(reader.read_u8()?));
-            let (help, unit) = (reader.read_str()?.to_owned(), reader.read_str()?.to_owned());
+            let help = reader.read_str()?.to_owned();
+            let unit = reader.read_str()?.to_owned();
             Ok(MetricMetadata { family: family.to_owned(), kind, help, unit })
         };
         let mut entries = vec![read(&mut reader).map_err(corrupt_error(record_name))?];

@@ -119,7 +119,8 @@ impl FlushImage {
 
         let series = &head.series;
         let changed = |sid: &u32| {
-            let (reference, is_evicted) = (series.reference(*sid), series.is_evicted(*sid));
+            let reference = series.reference(*sid);
+            let is_evicted = series.is_evicted(*sid);
             ChangedSeries { sid: *sid, reference, is_evicted }
         };
         let series = changes.series.iter().map(changed).collect();

@@ -256,7 +256,8 @@ const HISTOGRAM: u64 = 0x7ff4_0000_dead_0000;
 /// Returns the histogram that `code` denotes, if any.
 fn histogram_for_code(code: u64) -> Option<Histogram> {
     let number = (code & 0xffff) as usize;
-    let (length, layout) = (number % 5, number as i8 % 3);
+    let length = number % 5;
+    let layout = number as i8 % 3;
     (code & !0xffff == HISTOGRAM).then(|| Histogram {
         integer: number.is_multiple_of(2),
         reset_hint: [ResetHint::Unknown, ResetHint::Reset, ResetHint::NotReset, ResetHint::Gauge][number % 4],
@@ -325,7 +326,9 @@ fn float_batch(series: impl IntoIterator<Item = (String, String, Vec<(i64, f64)>
 
 /// Returns the number of samples of each series that has any.
 fn sample_counts(node: &Node, request: &SelectRequest) -> Result<BTreeMap<Labels, usize>, model::Failure> {
-    let (reader, mut data, mut counts) = (node.shard.reader(), SeriesData::default(), BTreeMap::new());
+    let reader = node.shard.reader();
+    let mut data = SeriesData::default();
+    let mut counts = BTreeMap::new();
     let mut series = reader.select(request)?;
     while series.next_series(&mut data)? {
         counts.extend((!data.timestamps.is_empty()).then(|| (data.labels.clone(), data.timestamps.len())));

@@ -41,13 +41,15 @@ impl Shard {
         self.flush()?;
         let flush_guard = self.flush_lock.lock();
         let mark = self.durable_mark();
-        let (days, files) = (self.data_days(), self.days.files());
+        let days = self.data_days();
+        let files = self.days.files();
         let [mut state, mut pages, mut index] = FAMILIES.map(|family| self.kv.scan_cursor(family));
         drop((flush_guard, maintenance));
 
         let mut packer = Packer::begin(Subject::Shard(self.id), &mark, known_hashes, sink);
         for day in days {
-            let (prefix, file_key) = (keys::day_prefix(day, self.id), keys::file_key(day, self.id));
+            let prefix = keys::day_prefix(day, self.id);
+            let file_key = keys::file_key(day, self.id);
             for (family, cursor) in [(Family::Pages, &mut pages), (Family::Index, &mut index)] {
                 packer.begin_section(family);
                 cursor.seek(&prefix);
@@ -405,7 +407,8 @@ mod tests {
         let incoming = receive_pieces(dir.path(), &export_pieces(&source.shard, &HashSet::new()));
         let kv = Arc::new(MemoryKv::new());
         let store = open_store(&kv);
-        let (three, four) = (ShardId(3), ShardId(4));
+        let three = ShardId(3);
+        let four = ShardId(4);
         store.install_snapshot(Subject::Shard(three), ReplicaId(8), &incoming).unwrap();
         store.shard(four, ReplicaId(9)).unwrap().set_mark(LogIndex(1), b"m");
         let shard = store.shard(three, ReplicaId(8)).unwrap();

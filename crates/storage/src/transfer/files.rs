@@ -103,7 +103,8 @@ impl IncomingState {
 }
 
 fn hash_file(mut file: File) -> io::Result<u128> {
-    let (mut hasher, mut buffer) = (Xxh3::new(), vec![0; PIECE_BYTES]);
+    let mut hasher = Xxh3::new();
+    let mut buffer = vec![0; PIECE_BYTES];
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hasher.digest128()),

@@ -134,7 +134,8 @@ impl Workload for Aggregation {
             let increases = BTreeMap::from_iter(read(INCREASE)?);
             ensure!(increases == expected, "I27 increase: {increases:?} instead of {expected:?}");
 
-            let (totals, mut count) = (BTreeMap::from_iter(read(TOTAL)?), 0.0);
+            let totals = BTreeMap::from_iter(read(TOTAL)?);
+            let mut count = 0.0;
             for (time, jobs) in &expected {
                 count += jobs;
                 ensure!(

@@ -150,7 +150,8 @@ fn silences_and_inhibition_follow_the_owner() {
 #[test]
 fn an_upgrade_pages_the_operator_once() {
     for has_config in [false, true] {
-        let (mut harness, mut records) = (multi_tenant_harness(has_config), BTreeMap::new());
+        let mut harness = multi_tenant_harness(has_config);
+        let mut records = BTreeMap::new();
         let mut sent = harness.insert_and_flush(LABELS, None, 1, 999);
         harness.fail_over(&mut records, 2);
         sent.extend(harness.insert_and_flush(LABELS, OPERATOR, 2, 999));

@@ -127,7 +127,8 @@ fn evaluate_global_rule(
 
 #[test]
 fn resolution_waits_until_the_region_with_better_evidence_is_retired() {
-    let (mut eu, mut us) = (new_harness(), new_harness());
+    let mut eu = new_harness();
+    let mut us = new_harness();
     evaluate_global_rule(&mut eu, 0, true, &["us", "za"], &[]);
     evaluate_global_rule(&mut us, 0, true, &["us"], &["za"]);
     assert_eq!(us.flush_at(1), FIRST);
@@ -147,7 +148,8 @@ fn resolution_waits_until_the_region_with_better_evidence_is_retired() {
 
 #[test]
 fn alert_resolved_in_another_region_is_not_repeated_until_confirmed() {
-    let (mut eu, mut us) = (new_harness(), new_harness());
+    let mut eu = new_harness();
+    let mut us = new_harness();
     for region in [&mut eu, &mut us] {
         evaluate_global_rule(region, 0, true, &["za"], &[]);
         assert_eq!(region.flush_at(1), FIRST);
@@ -169,7 +171,8 @@ fn alert_resolved_in_another_region_is_not_repeated_until_confirmed() {
 #[test]
 fn alert_from_partial_result_waits_while_a_complete_result_refutes_it() {
     for is_confirmed in [true, false] {
-        let (mut eu, mut us) = (new_harness(), new_harness());
+        let mut eu = new_harness();
+        let mut us = new_harness();
         us.state.complete_elsewhere = Arc::new([("other".to_owned(), ["A".to_owned()].into())].into());
         evaluate_global_rule(&mut us, 0, true, &["us"], &["za"]);
         assert!(us.flush_at(1).is_empty());
@@ -189,7 +192,8 @@ fn a_group_that_an_unreachable_region_may_resolve_is_repeated_with_every_flush()
     for (is_unreachable, peer_has_alert, is_repeated) in
         [(true, false, true), (true, true, false), (false, false, false)]
     {
-        let (mut eu, mut us) = (new_harness(), new_harness());
+        let mut eu = new_harness();
+        let mut us = new_harness();
         if peer_has_alert {
             evaluate_global_rule(&mut eu, 0, true, &["us"], &[]);
         }

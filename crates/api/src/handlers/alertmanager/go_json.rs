@@ -33,7 +33,8 @@ fn replace_lone_surrogates(json: &str) -> Cow<'_, str> {
     let code_unit_at = |offset: usize| {
         u16::from_str_radix(json.get(offset..offset + ESCAPE_LEN)?.strip_prefix(r"\u")?, 16).ok()
     };
-    let (mut out, mut next) = (Cow::Borrowed(json), 0);
+    let mut out = Cow::Borrowed(json);
+    let mut next = 0;
 
     for (offset, _) in json.match_indices('\\') {
         if offset < next {

@@ -91,7 +91,8 @@ impl PostedAlert {
             .as_ref()
             .ok_or_else(|| RequestRejection::missing_field(&format!("{index}.labels")))?;
         let parse_time = |text: &Option<String>| parse_posted_time(text.as_deref(), "alerts");
-        let (starts_at, ends_at) = (parse_time(&self.starts_at)?, parse_time(&self.ends_at)?);
+        let starts_at = parse_time(&self.starts_at)?;
+        let ends_at = parse_time(&self.ends_at)?;
         let updated_at = parse_time(&self.updated_at).unwrap_or(0);
         let empty_name_error =
             |field: &str| RequestRejection::bad_request(format!("invalid {field}: invalid name \"\""));
@@ -130,7 +131,8 @@ fn decode_alerts(
     alerting: &Alerting,
 ) -> Result<(Vec<Alert>, Vec<RequestRejection>), RequestRejection> {
     let posted = parse_json_body::<Option<Vec<Object<PostedAlert>>>>(body, "alerts")?.unwrap_or_default();
-    let (mut alerts, mut errors) = (Vec::with_capacity(posted.len()), Vec::new());
+    let mut alerts = Vec::with_capacity(posted.len());
+    let mut errors = Vec::new();
 
     for (index, Object(posted)) in posted.iter().enumerate() {
         match posted.to_alert(index, from_rules) {
@@ -153,9 +155,10 @@ pub(super) async fn post_alerts(
     request: Request,
 ) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
-    let (alerting, from_rules) =
-        (require_alerting(&state, &parts)?, parts.extensions.get::<FromRules>().is_some());
-    let (body, counter) = (read_json_body(&state, Request::from_parts(parts, body)).await?, alerting.clone());
+    let alerting = require_alerting(&state, &parts)?;
+    let from_rules = parts.extensions.get::<FromRules>().is_some();
+    let body = read_json_body(&state, Request::from_parts(parts, body)).await?;
+    let counter = alerting.clone();
     let (alerts, rejected) =
         run_on_query_thread(move || decode_alerts(&body, from_rules, &counter)).await??;
     let IntakeReport { invalid, table_full: left_out, over_limit } = alerting.put_alerts(alerts).await?;

@@ -194,8 +194,8 @@ impl PostedMatcher {
     fn into_matcher(self, index: usize) -> Result<Matcher, RequestRejection> {
         let missing = |field: &str| RequestRejection::missing_field(&format!("matchers.{index}.{field}"));
         let is_regex = self.is_regex.ok_or_else(|| missing("isRegex"))?;
-        let (name, value) =
-            (self.name.ok_or_else(|| missing("name"))?, self.value.ok_or_else(|| missing("value"))?);
+        let name = self.name.ok_or_else(|| missing("name"))?;
+        let value = self.value.ok_or_else(|| missing("value"))?;
 
         let op = match (self.is_equal.unwrap_or(true), is_regex) {
             (true, false) => MatchOp::Equal,
@@ -276,7 +276,8 @@ pub(crate) async fn post_silence(
 ) -> Result<Response, RequestRejection> {
     let (parts, body) = request.into_parts();
     let params = Params::from_url(&parts.uri)?;
-    let (alerting, id) = (require_alerting(&state, &parts)?, new_silence_id(&params)?);
+    let alerting = require_alerting(&state, &parts)?;
+    let id = new_silence_id(&params)?;
     let mut silence = read_silence(&state, Request::from_parts(parts, body)).await?;
 
     // Only a frontend passes `new_id`, and only a frontend may set the scope of a silence.

@@ -48,8 +48,8 @@ pub(super) async fn explore_cardinality(
         "disk" => SortOrder::Disk,
         _ => return Err(ApiError::invalid_parameter("sort", "must be growth, series or disk")),
     };
-    let (limit, focus) =
-        (parse_row_limit(&params)?, Some(params.get("label").to_owned()).filter(|name| !name.is_empty()));
+    let limit = parse_row_limit(&params)?;
+    let focus = Some(params.get("label").to_owned()).filter(|name| !name.is_empty());
 
     let previous_day = CardinalityRequest {
         count_by: vec![METRIC_NAME.into(), "job".into()],

@@ -75,7 +75,8 @@ pub(super) async fn label_values_cardinality(
         ));
     }
 
-    let (limit, selected) = (parse_row_limit(&params)?, recent_series_request(&state, &params)?);
+    let limit = parse_row_limit(&params)?;
+    let selected = recent_series_request(&state, &params)?;
     let report =
         count_series(&state, CardinalityRequest { count_by: Vec::from_iter(names), ..selected.clone() })
             .await?;

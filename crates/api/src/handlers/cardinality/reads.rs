@@ -36,8 +36,8 @@ impl ReadsByName {
         range: TimeRange,
     ) -> Result<Self, ApiError> {
         let Some(source) = &state.cardinality else { return Ok(Self::default()) };
-        let ((mut reads, mut warnings), options) =
-            (source.metric_reads(tenant).await?, Options::for_tenant(tenant.clone()));
+        let (mut reads, mut warnings) = source.metric_reads(tenant).await?;
+        let options = Options::for_tenant(tenant.clone());
         if reads.overflowed_at.is_some() {
             warnings.push(
                 "queries used too many different selectors to record: a metric without reads may be in use"

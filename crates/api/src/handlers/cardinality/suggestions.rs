@@ -107,7 +107,8 @@ pub(super) async fn suggest_reductions(
     // Buckets and quantiles cannot be added up.
     if let Some(label) = request.focus.as_ref().filter(|label| !["le", "quantile"].contains(&label.as_str()))
     {
-        let (selector, name) = (quote_yaml(&selector_text(&matchers)), quote_yaml(label));
+        let selector = quote_yaml(&selector_text(&matchers));
+        let name = quote_yaml(label);
         let known_output = outputs_for_metric_type(state, request, metric).await?;
         let (output, note) = match known_output {
             Some(output) => (output, KNOWN_TYPE_NOTE),

@@ -74,7 +74,8 @@ fn decode_grpc_frame(body: &Bytes, may_be_gzip: bool) -> Result<Message, ApiErro
     let ([flag, length @ ..], rest) = body
         .split_first_chunk::<PREFIX_BYTES>()
         .ok_or_else(|| ApiError::bad_data("gRPC: the request has no message"))?;
-    let (declared, received) = (u32::from_be_bytes(*length) as usize, rest.len());
+    let declared = u32::from_be_bytes(*length) as usize;
+    let received = rest.len();
     if declared != received {
         return Err(ApiError::bad_data(format!(
             "gRPC: expected one message of {declared} bytes, received {received} bytes"

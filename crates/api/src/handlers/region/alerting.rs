@@ -77,7 +77,8 @@ async fn dispatch_request(state: Arc<ApiState>, request: Request) -> Result<Resp
     params.parse_flag("all_regions")?;
     frontend_for_region_request(&state, &params)?;
 
-    let (sources, tenant) = (sources::request_sources(&state, &params)?, alerting_tenant(&parts, &state)?);
+    let sources = sources::request_sources(&state, &params)?;
+    let tenant = alerting_tenant(&parts, &state)?;
     let all_regions = AllRegions { state, params, sources, tenant, missing: MissingRegions::default() };
     let data = match (&parts.method, resource.as_str(), resource.strip_prefix("silence/")) {
         (&Method::POST, ..) => all_regions.set_silence(Request::from_parts(parts, body)).await?,
@@ -133,7 +134,9 @@ impl AllRegions {
             });
         }
 
-        let (mut responses, mut rejection, mut has_failed) = (Vec::new(), None, false);
+        let mut responses = Vec::new();
+        let mut rejection = None;
+        let mut has_failed = false;
         for (source, outcome) in join_all(calls).await {
             let error = match outcome.map(http::Response::into_parts) {
                 Ok((head, _)) if head.status == StatusCode::NOT_FOUND => continue,
@@ -216,12 +219,14 @@ impl AllRegions {
 
     /// Merges the alerts or alert groups of all regions. Global ones are listed once.
     async fn merge_alerts(&self, resource: &str) -> Result<Value, RequestRejection> {
-        let (mut merged, mut global_indexes) = (Vec::<Value>::new(), BTreeMap::new());
+        let mut merged = Vec::<Value>::new();
+        let mut global_indexes = BTreeMap::new();
         let filter = self.filter_matchers()?;
         let path = format!("/api/v2/{resource}");
         let (isobar_responses, other_responses) =
             join(self.get_from_regions(&path), self.alerts_of_other_stores(resource)).await;
-        let (mut responses, other_responses) = (isobar_responses?, other_responses?);
+        let mut responses = isobar_responses?;
+        let other_responses = other_responses?;
         responses.extend(other_responses);
         if responses.is_empty() && !self.missing.region_names().is_empty() {
             return Err(self.unavailable_error());

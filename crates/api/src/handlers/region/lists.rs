@@ -50,10 +50,13 @@ impl RegionResponses {
         let query: Vec<String> = forwarded
             .map(|(name, value)| format!("{}={}", query_escape(name), query_escape(value)))
             .collect();
-        let (path, tenant) = (format!("/api/v1/{name}?{}", query.join("&")), params.tenant());
+        let path = format!("/api/v1/{name}?{}", query.join("&"));
+        let tenant = params.tenant();
 
         let get = |region: &ListSource| {
-            let (link, path, tenant) = (region.link.clone(), &path, &tenant);
+            let link = region.link.clone();
+            let path = &path;
+            let tenant = &tenant;
             async move {
                 match link {
                     Some(link) => link.get(tenant, path).await,

@@ -188,7 +188,8 @@ impl SilenceRepair {
 
         // Only `trusted` may be sent with credentials: a region's administrators must not gain this
         // node's permissions in other regions.
-        let (mut trusted, now) = (latest.clone(), state.clock.now_ms());
+        let mut trusted = latest.clone();
+        let now = state.clock.now_ms();
         for (source, _, region) in polled.iter().filter(|(_, has_responded, _)| *has_responded) {
             let mut silences =
                 region.last.state.as_ref().map(|stored| stored.silences.clone()).unwrap_or_default();
@@ -197,7 +198,8 @@ impl SilenceRepair {
             trusted.add_region(&source.name, &silences, state.settings.tenancy);
         }
 
-        let (latest, trusted) = (&latest, &trusted);
+        let latest = &latest;
+        let trusted = &trusted;
         let mut repairs = Vec::new();
         for (source, has_responded, region) in polled {
             repairs.push(async move {

@@ -33,7 +33,8 @@ pub(crate) fn decode_node_responses<T: serde::de::DeserializeOwned>(
     nodes: Vec<NodeResponse>,
     list_name: &str,
 ) -> (Vec<(String, T)>, Vec<String>) {
-    let (mut lists, mut warnings) = (Vec::new(), Vec::new());
+    let mut lists = Vec::new();
+    let mut warnings = Vec::new();
     for (node, response) in nodes {
         let decode = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
         match response.map_err(|error| error.to_string()).and_then(decode) {

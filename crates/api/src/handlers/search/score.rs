@@ -93,7 +93,10 @@ fn subsequence_score(term: &[char], text: &[char]) -> f64 {
 
 fn subsequence_score_from(term: &[char], text: &[char], start: usize) -> Option<f64> {
     let gap_cost = 1.0 / text.len() as f64;
-    let (mut score, mut matched, mut position, mut gap_start) = (0.0, 0, start, 0);
+    let mut score = 0.0;
+    let mut matched = 0;
+    let mut position = start;
+    let mut gap_start = 0;
     while matched < term.len() {
         let run_start = position + text[position..].iter().position(|c| *c == term[matched])?;
         let run = text[run_start..].iter().zip(&term[matched..]).take_while(|(a, b)| a == b).count();
@@ -112,7 +115,8 @@ fn jaro_winkler_similarity(term: &[char], text: &[char]) -> f64 {
     }
 
     let match_distance = (b.len() / 2).saturating_sub(1);
-    let (mut a_matched, mut b_matched) = (vec![false; a.len()], vec![false; b.len()]);
+    let mut a_matched = vec![false; a.len()];
+    let mut b_matched = vec![false; b.len()];
     for (i, c) in a.iter().enumerate() {
         let window = i.saturating_sub(match_distance)..(i + match_distance + 1).min(b.len());
         if let Some(j) = window.into_iter().find(|j| !b_matched[*j] && b[*j] == *c) {
@@ -123,7 +127,8 @@ fn jaro_winkler_similarity(term: &[char], text: &[char]) -> f64 {
     let matched_chars = |chars: &[char], matched: &[bool]| -> Vec<char> {
         chars.iter().zip(matched).filter(|(_, m)| **m).map(|(c, _)| *c).collect()
     };
-    let (a_chars, b_chars) = (matched_chars(a, &a_matched), matched_chars(b, &b_matched));
+    let a_chars = matched_chars(a, &a_matched);
+    let b_chars = matched_chars(b, &b_matched);
     let matches = a_chars.len() as f64;
     if matches == 0.0 {
         return 0.0;

@@ -129,7 +129,8 @@ impl RequestScanner {
             self.line.push(byte);
         }
 
-        let (before, is_escaped) = (self.url_bytes, needs_escaping(byte));
+        let before = self.url_bytes;
+        let is_escaped = needs_escaping(byte);
         self.url_bytes += if is_escaped { 3 } else { 1 };
         let overflows = (before..self.url_bytes).contains(&MAX_URL)
             && self.in_query
@@ -218,7 +219,8 @@ impl RequestScanner {
 /// unsupported value.
 fn parse_length_header(line: &[u8], is_complete: bool) -> Result<Option<BodyLength>, ()> {
     let Some(colon) = line.iter().position(|byte| *byte == b':') else { return Ok(None) };
-    let (name, value) = (&line[..colon], line[colon + 1..].trim_ascii());
+    let name = &line[..colon];
+    let value = line[colon + 1..].trim_ascii();
     if name.eq_ignore_ascii_case(b"content-length") {
         let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
         return number.filter(|_| is_complete).map(|count| Some(BodyLength::Bytes(count))).ok_or(());
@@ -324,8 +326,11 @@ mod tests {
         #[test]
         fn escaping_is_independent_of_read_boundaries(requests in prop::collection::vec(request_strategy(), 1..5), cuts in prop::collection::vec(1usize..50, 1..60)) {
             let (input, expected): (Vec<_>, Vec<_>) = requests.into_iter().unzip();
-            let (input, expected) = (input.concat(), expected.concat());
-            let (mut parser, mut actual, mut rest) = (RequestScanner::default(), Vec::new(), input.as_slice());
+            let input = input.concat();
+            let expected = expected.concat();
+            let mut parser = RequestScanner::default();
+            let mut actual = Vec::new();
+            let mut rest = input.as_slice();
             for cut in cuts.into_iter().chain([usize::MAX]) {
                 let (now, later) = rest.split_at(cut.min(rest.len()));
                 actual.extend(escape_or_copy(&mut parser, now));

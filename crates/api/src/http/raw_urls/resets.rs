@@ -109,7 +109,8 @@ mod tests {
 
         // The result must not depend on the size of the writes.
         for step in 1..frames.len() {
-            let (mut resets, mut position) = (ResetScanner::default(), 0);
+            let mut resets = ResetScanner::default();
+            let mut position = 0;
             let mut found = Vec::new();
             while position < frames.len() {
                 let slices = frames[position..].chunks(5).map(IoSlice::new).collect::<Vec<_>>();

@@ -104,9 +104,11 @@ fn find_weakened_protection(before: &WebSettings, after: &WebSettings) -> Option
         return Some(format!("isobar.user_tenants lacks {user:?}, who could use every tenant"));
     }
 
-    let (before, after) = (before.tls.as_ref()?, after.tls.as_ref()?);
+    let before = before.tls.as_ref()?;
+    let after = after.tls.as_ref()?;
     if client_auth_strength(after.client_auth) < client_auth_strength(before.client_auth) {
-        let (was, is) = (before.client_auth, after.client_auth);
+        let was = before.client_auth;
+        let is = after.client_auth;
         return Some(format!(
             "client_auth_type is {is:?} instead of {was:?}: clients could connect without a verified certificate"
         ));

@@ -63,7 +63,8 @@ pub(super) fn read_expressions(
     overrides: &[(String, String)],
     grid: Grid,
 ) -> Result<Vec<Input>, String> {
-    let (text, name) = (ruler::read_text(file)?, file.display().to_string());
+    let text = ruler::read_text(file)?;
+    let name = file.display().to_string();
     // A rule file may be JSON too.
     let inputs = match serde_json::from_str::<Value>(&text) {
         Ok(json) if json.get("groups").is_none() => {

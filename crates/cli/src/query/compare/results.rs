@@ -210,7 +210,8 @@ pub(super) struct Difference {
 pub(super) fn find_differences(old: &Results, new: &Results, tolerance: Tolerance) -> Vec<Difference> {
     let mut found = Vec::new();
     for labels in old.0.keys().chain(new.0.keys()).collect::<BTreeSet<_>>() {
-        let (old, mut new) = (old.series_with_labels(labels), new.series_with_labels(labels));
+        let old = old.series_with_labels(labels);
+        let mut new = new.series_with_labels(labels);
         if old.iter().chain(&new).all(|series| series.points.is_empty()) {
             continue;
         }
@@ -259,7 +260,8 @@ fn point_differences(old: &Series, new: &Series, tolerance: Tolerance) -> Vec<St
             .filter(|time| missing_in.points_near(*time).next().is_none())
             .collect();
         if let (Some(first), Some(last)) = (missing.first(), missing.last()) {
-            let (first, last) = (format_rfc3339(*first), format_rfc3339(*last));
+            let first = format_rfc3339(*first);
+            let last = format_rfc3339(*last);
             texts.push(format!(
                 "{} of {} points are missing on the {name} server, from {first} to {last}",
                 missing.len(),
@@ -268,7 +270,8 @@ fn point_differences(old: &Series, new: &Series, tolerance: Tolerance) -> Vec<St
         }
     }
 
-    let (mut compared, mut unequal) = (0, Vec::new());
+    let mut compared = 0;
+    let mut unequal = Vec::new();
     for (&time, a) in &old.points {
         let Some(b) = new.points.get(&time) else { continue };
         compared += 1;
@@ -346,8 +349,8 @@ mod tests {
 
     #[test]
     fn time_tolerance_accepts_shifts_but_not_gaps_or_different_values() {
-        let (old, mut new) =
-            (build_results(&[("a", "10 20 30 40 50")]), build_results(&[("b", "_ 15 60 _ _")]));
+        let old = build_results(&[("a", "10 20 30 40 50")]);
+        let mut new = build_results(&[("b", "_ 15 60 _ _")]);
         new.add_nearby(build_results(&[("b", "_ 5 50 _ _")]));
         new.add_nearby(build_results(&[("b", "15 25 70 _ _")]));
         assert_eq!(

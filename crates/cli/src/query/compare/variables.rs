@@ -118,7 +118,8 @@ impl Variables {
         depth: usize,
         unresolved: &mut Unresolved,
     ) -> Result<String, String> {
-        let (mut out, mut rest) = (String::new(), text);
+        let mut out = String::new();
+        let mut rest = text;
         while let Some(start) = rest.find(['$', '[']) {
             out.push_str(&rest[..start]);
             rest = &rest[start..];

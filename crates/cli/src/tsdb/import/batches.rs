@@ -83,8 +83,9 @@ where
     D: FnMut(T),
 {
     fn push(&mut self, range: TimeRange, data: SeriesData) -> Result<(), String> {
-        let (bytes, limit, count) =
-            (import::estimate_memory(&data), self.pipeline.batch_bytes, data.timestamps.len());
+        let bytes = import::estimate_memory(&data);
+        let limit = self.pipeline.batch_bytes;
+        let count = data.timestamps.len();
         if bytes > limit && count > 1 {
             let middle = data.timestamps[count / 2 - 1];
             self.push(TimeRange { until: middle, ..range }, import::select_samples(&data, 0..count / 2))?;

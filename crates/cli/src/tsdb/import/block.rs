@@ -37,7 +37,8 @@ pub(super) fn chunk_overlap(chunk: &ChunkMeta, range: TimeRange) -> Option<TimeR
 
 impl OpenBlock {
     pub(super) fn new(block: &Block) -> Result<Self, String> {
-        let (index_path, path) = (block.dir.join("index"), block.dir.join("tombstones"));
+        let index_path = block.dir.join("index");
+        let path = block.dir.join("tombstones");
         let file = File::open(&index_path).map_err(error_in_file(&index_path))?;
         let index = Index::open(file).map_err(error_in_file(&index_path))?;
         let tombstones = match std::fs::read(&path) {

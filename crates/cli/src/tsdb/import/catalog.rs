@@ -245,7 +245,8 @@ impl Catalog {
         if self.has_sources_of(block) || self.spans_range_of(block) {
             self.notes.push(format!("{skipping}, and raw blocks cover its time range"));
         } else {
-            let (from, to) = (format_rfc3339(min_time), format_rfc3339(max_time));
+            let from = format_rfc3339(min_time);
+            let to = format_rfc3339(max_time);
             self.omissions.push(format!("{skipping}, and raw blocks do NOT cover all of {from} to {to}"));
         }
     }

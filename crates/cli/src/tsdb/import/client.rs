@@ -106,7 +106,8 @@ impl Endpoint {
         &self,
         attempt: impl Fn() -> F,
     ) -> Result<T, String> {
-        let (mut backoff, mut first_failure) = (FIRST_BACKOFF, None);
+        let mut backoff = FIRST_BACKOFF;
+        let mut first_failure = None;
         loop {
             let error = match attempt().await {
                 Ok(value) => return Ok(value),

@@ -35,8 +35,11 @@ impl DistinctCount {
 
 pub(super) fn run(source: &mut dyn Source, plan: &Plan) -> Result<(), String> {
     let mut progress = Progress::new("reading", plan);
-    let (mut series, mut samples, mut histograms) = (DistinctCount::default(), 0, 0);
-    let (mut range, mut common): (Option<TimeRange>, Option<Labels>) = (None, None);
+    let mut series = DistinctCount::default();
+    let mut samples = 0;
+    let mut histograms = 0;
+    let mut range: Option<TimeRange> = None;
+    let mut common: Option<Labels> = None;
 
     for window in &plan.windows {
         progress.begin_window(window);

@@ -69,7 +69,9 @@ mod tests {
         let mut entries: Vec<Entry> =
             (0..3).flat_map(|block| (0..500).map(move |id| Entry { key: key(id), block, id })).collect();
 
-        let (mut found, mut from, mut scans) = (Vec::new(), None, 0);
+        let mut found = Vec::new();
+        let mut from = None;
+        let mut scans = 0;
         while scans == 0 || from.is_some() {
             let mut smallest = SmallestEntries::new(from, 64);
             for entry in &entries {

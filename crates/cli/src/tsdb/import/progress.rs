@@ -29,7 +29,8 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn new(activity: &'static str, plan: &Plan) -> Self {
-        let (total, now) = (plan.windows.iter().map(|window| window.work).sum(), Instant::now());
+        let total = plan.windows.iter().map(|window| window.work).sum();
+        let now = Instant::now();
         let is_terminal = std::io::stderr().is_terminal();
         Self {
             activity,

@@ -151,7 +151,9 @@ impl RemoteRead {
         range: TimeRange,
         emit: &mut Emit<'_>,
     ) -> Result<(), String> {
-        let (mut unread, mut buffered, mut bytes) = (Vec::new(), Vec::<ChunkedSeries>::new(), 0);
+        let mut unread = Vec::new();
+        let mut buffered = Vec::<ChunkedSeries>::new();
+        let mut bytes = 0;
         while let Some(piece) =
             self.runtime.block_on(response.next_chunk()).map_err(|error| self.error_message(error))?
         {
@@ -222,7 +224,8 @@ impl RemoteRead {
         let hint = "check the URL; if a response is too large, import in parts with --match";
         let batch = decoded.map_err(|error| self.error_message(format!("{error}; {hint}")))?.batch;
 
-        let (mut builder, mut selected) = (LabelsBuilder::new(), Vec::new());
+        let mut builder = LabelsBuilder::new();
+        let mut selected = Vec::new();
         for series in &batch.series {
             let original =
                 batch.series_labels(series, &mut builder).map_err(|error| self.error_message(error))?;

@@ -26,7 +26,9 @@ pub(super) fn run(
     checkpoint.save(first.range.after)?;
 
     let mut progress = Progress::new("importing", plan);
-    let (mut written, mut skipped, mut rejected) = (0, 0, BTreeMap::<String, u64>::new());
+    let mut written = 0;
+    let mut skipped = 0;
+    let mut rejected = BTreeMap::<String, u64>::new();
     let request = |batch: Vec<Series>| {
         let client = Arc::clone(client);
         async move { client.store_series(&batch).await }

@@ -87,7 +87,8 @@ pub(super) struct Survey {
 impl Survey {
     /// Counts a unit of work in each window of `range`, which is not empty.
     pub(super) fn add(&mut self, range: TimeRange) -> Result<(), String> {
-        let (first, last) = ((range.after + 1).div_euclid(WINDOW_MS), range.until.div_euclid(WINDOW_MS));
+        let first = (range.after + 1).div_euclid(WINDOW_MS);
+        let last = range.until.div_euclid(WINDOW_MS);
         if last - first > MAX_WINDOWS {
             return Err("a time range is longer than a century".to_owned());
         }

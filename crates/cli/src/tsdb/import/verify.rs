@@ -129,7 +129,8 @@ async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, 
     };
     let stored = client.fetch_checksums(&batch.iter().map(span).collect::<Vec<_>>()).await?;
 
-    let (mut tally, mut differing) = (Tally::default(), Vec::new());
+    let mut tally = Tally::default();
+    let mut differing = Vec::new();
     for (series, stored) in batch.into_iter().zip(stored) {
         let expected = Digest::from_samples(&series.data, series.range);
         tally.source += expected;
@@ -143,7 +144,8 @@ async fn verify_batch(client: Arc<Client>, batch: Vec<Series>) -> Result<Tally, 
 
     if !differing.is_empty() {
         for (series, comparison) in differing.iter().zip(client.compare_series(&differing).await?) {
-            let (missing_example, other_example) = (series.data.labels.clone(), series.data.labels.clone());
+            let missing_example = series.data.labels.clone();
+            let other_example = series.data.labels.clone();
             tally.add(&Tally { comparison, missing_example, other_example, ..Tally::default() });
         }
     }

@@ -193,7 +193,8 @@ impl Context {
         } else if *other == (Self { js: other.js, ..self.clone() }) {
             Some(Self { js: JsCtx::Unknown, ..self.clone() })
         } else {
-            let (first, second) = (self.nudged_for_action(), other.nudged_for_action());
+            let first = self.nudged_for_action();
+            let second = other.nudged_for_action();
             if first == *self && second == *other { None } else { first.join(&second) }
         }
     }

@@ -48,7 +48,8 @@ pub(super) fn rewrite_text_node(context: &mut Context, text: &str) -> Result<Str
     let mut position = 0;
 
     while position < text.len() {
-        let (state, in_attribute) = (context.state, context.delim != Delim::None);
+        let state = context.state;
+        let in_attribute = context.delim != Delim::None;
         let len = if in_attribute {
             advance_in_attribute_value(context, &text[position..])?
         } else {
@@ -185,7 +186,9 @@ fn parse_character_reference(text: &str) -> Option<(char, &str)> {
 
 /// Returns the text of an HTML fragment without its tags, comments, scripts and styles.
 pub(super) fn strip_tags(html: &str) -> String {
-    let (mut out, mut context, mut rest) = (String::new(), Context::default(), html);
+    let mut out = String::new();
+    let mut context = Context::default();
+    let mut rest = html;
     let mut is_all_text = true;
     while !rest.is_empty() {
         if context.delim != Delim::None {

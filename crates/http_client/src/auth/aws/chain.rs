@@ -27,7 +27,8 @@ pub(super) struct CredentialChain<'a> {
 impl CredentialChain<'_> {
     /// Returns the keys of the configured role, or the base keys if no role is configured.
     pub(super) async fn resolve_keys(&self) -> Result<Keys, ApiError> {
-        let (keys, account) = (self.base_keys().await?, self.settings.account);
+        let keys = self.base_keys().await?;
+        let account = self.settings.account;
         if account.role_arn.is_empty() {
             return Ok(keys);
         }
@@ -87,11 +88,14 @@ impl CredentialChain<'_> {
 
     /// Follows `source_profile` to a profile with credentials, then assumes the roles on the way back.
     async fn profile_keys(&self, selected: &str) -> Result<Keys, ApiError> {
-        let (mut name, mut seen, mut roles) = (selected, BTreeSet::new(), Vec::new());
+        let mut name = selected;
+        let mut seen = BTreeSet::new();
+        let mut roles = Vec::new();
         let mut keys = loop {
             let profile = self.settings.profile(name)?;
             let error = |reason: String| ApiError::other(format!("profile {name:?}: {reason}"));
-            let (is_source, static_keys) = (!seen.is_empty(), validate_profile(profile).map_err(error)?);
+            let is_source = !seen.is_empty();
+            let static_keys = validate_profile(profile).map_err(error)?;
             if !seen.insert(name) {
                 // A profile can be the source of its own role.
                 break static_keys.ok_or_else(|| error("source_profile forms a cycle".into()))?;

@@ -69,7 +69,8 @@ pub fn parse_ini(text: &str) -> BTreeMap<String, BTreeMap<String, String>> {
     /// repeats it.
     const MAX_PARENT_LEN: usize = 64;
     let mut sections: BTreeMap<String, BTreeMap<String, String>> = BTreeMap::new();
-    let (mut section, mut parent) = (None, String::new());
+    let mut section = None;
+    let mut parent = String::new();
 
     for line in text.trim_start_matches('\u{feff}').lines() {
         let bare = line.split(['#', ';']).next().unwrap_or_default().trim();
@@ -84,7 +85,8 @@ pub fn parse_ini(text: &str) -> BTreeMap<String, BTreeMap<String, String>> {
         // In a value, a comment starts only after white space.
         let end = [" #", " ;", "\t#", "\t;"].into_iter().filter_map(|mark| line.find(mark)).min();
         let Some((key, value)) = line[..end.unwrap_or(line.len())].split_once(['=', ':']) else { continue };
-        let (key, value) = (key.trim().to_lowercase(), value.trim());
+        let key = key.trim().to_lowercase();
+        let value = value.trim();
         let unquoted =
             ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
         let value = unquoted.unwrap_or(value).to_owned();

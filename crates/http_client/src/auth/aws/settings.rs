@@ -102,8 +102,8 @@ impl<'a> Settings<'a> {
 
         // GovCloud's standard endpoints are its FIPS endpoints.
         let is_fips = wants_fips && (is_dual || !region.starts_with("us-gov-"));
-        let (suffix, domain) =
-            (if is_fips { "-fips" } else { "" }, if is_dual { dual_domain } else { domain });
+        let suffix = if is_fips { "-fips" } else { "" };
+        let domain = if is_dual { dual_domain } else { domain };
         format!("https://{service}{suffix}.{region}.{domain}")
     }
 }

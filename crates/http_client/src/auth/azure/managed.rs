@@ -89,7 +89,8 @@ pub(super) async fn token_from_arc_challenge(
     let is_key =
         |file: &&Path| file.parent() == Some(directory) && file.extension().is_some_and(|e| e == "key");
     let Some(file) = file.filter(is_key) else {
-        let (status, directory) = (response.status(), directory.display());
+        let status = response.status();
+        let directory = directory.display();
         return Err(ApiError::other(format!(
             "the Azure Arc agent returned {status} without a key file in {directory}"
         )));

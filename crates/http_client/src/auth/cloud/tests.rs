@@ -43,7 +43,8 @@ async fn nothing_is_sent_until_the_role_is_assumed() {
         down.load(Ordering::SeqCst).then(|| status_response(403, "AccessDenied"))
     })
     .await;
-    let (client, url) = (client_for(&mock, role_provider(&mock)), mock.server.url("//write/"));
+    let client = client_for(&mock, role_provider(&mock));
+    let url = mock.server.url("//write/");
 
     let error = post_samples(&client, url.clone()).await.unwrap_err();
     assert!(
@@ -60,7 +61,8 @@ async fn nothing_is_sent_until_the_role_is_assumed() {
     let requests = mock.server.take_requests();
     let shown: Vec<String> =
         requests.iter().map(|sent| format!("{} {}", sent.uri, signing_key_id(sent))).collect();
-    let (sts, write) = ("/sts/ USER", "/write USER>role");
+    let sts = "/sts/ USER";
+    let write = "/write USER>role";
     assert_eq!(shown, [sts, sts, write, write, sts, write]);
     assert!(
         requests[2]

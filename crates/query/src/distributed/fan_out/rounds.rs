@@ -64,8 +64,8 @@ impl Rounds<'_> {
 
         let raw =
             (!self.replicated_groups.is_empty()).then(|| self.build_plan(Pushdown::Nothing)).transpose()?;
-        let (pushed, unpushed) =
-            (self.parts_request(plan.parts()), self.parts_request(raw.as_ref().map_or(&[], Plan::parts)));
+        let pushed = self.parts_request(plan.parts());
+        let unpushed = self.parts_request(raw.as_ref().map_or(&[], Plan::parts));
 
         let mut replica_network = NetworkStats::default();
         let both = futures::future::try_join(

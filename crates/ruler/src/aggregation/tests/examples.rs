@@ -50,7 +50,8 @@ async fn all_outputs_are_computed_for_floats_and_histograms() {
 #[tokio::test]
 async fn a_first_value_counts_only_if_the_counter_is_new() {
     let new = pod_labels("a").with_label("instance", "i").with_label("zone", "eu");
-    let (replica, renamed) = (new.with_label("replica", "0"), new.with_label("zone", "old"));
+    let replica = new.with_label("replica", "0");
+    let renamed = new.with_label("zone", "old");
     let other_id = new.with_label("zone", "third");
     for (ended, old_samples, first, second, rise, skipped) in [
         (vec![], 0, 900.0, 901.0, 901.0, 0),
@@ -84,7 +85,8 @@ async fn a_first_value_counts_only_if_the_counter_is_new() {
 
 #[tokio::test]
 async fn a_counter_that_continues_after_its_deletion_is_not_new() {
-    let (spec, mut world) = (test_aggregation(&["m"], &[Total]), World::default());
+    let spec = test_aggregation(&["m"], &[Total]);
+    let mut world = World::default();
     world.write_counter(&pod_labels("a"), -99..1);
     world.evaluate_minutes(&spec, 0..1).await;
     world.store.0.get_mut().series.remove(&pod_labels("a"));
@@ -100,7 +102,8 @@ async fn a_counter_that_continues_after_its_deletion_is_not_new() {
 #[tokio::test]
 async fn new_inputs_for_the_same_output_do_not_lower_the_total_and_are_retained() {
     for is_edit in [true, false] {
-        let (blue, mut world) = (test_aggregation(&["m{pod='blue'}"], &[Total]), World::default());
+        let blue = test_aggregation(&["m{pod='blue'}"], &[Total]);
+        let mut world = World::default();
         world.write_counter(&pod_labels("blue"), -3 * DAY_MINUTES + 1..1);
         world.write_counter(&pod_labels("green"), -2 * DAY_MINUTES..-2 * DAY_MINUTES + 9);
         world.insert_sample(&pod_labels("green"), START - 5000, Float(9.0));
@@ -117,7 +120,8 @@ async fn new_inputs_for_the_same_output_do_not_lower_the_total_and_are_retained(
 
 #[tokio::test]
 async fn a_large_first_value_counts_in_the_interval_of_the_sample_that_proves_it() {
-    let (spec, mut world) = (test_aggregation(&["m"], &[Increase]), World::default());
+    let spec = test_aggregation(&["m"], &[Increase]);
+    let mut world = World::default();
     world.insert_sample(&pod_labels("a"), START - 1000, Float(5e4));
     world.evaluate_minutes(&spec, 0..1).await;
     world.insert_sample(&pod_labels("a"), START + 14_000, Float(1e5));
@@ -127,7 +131,8 @@ async fn a_large_first_value_counts_in_the_interval_of_the_sample_that_proves_it
 
 #[tokio::test]
 async fn inputs_expire_only_after_their_outputs_are_stored() {
-    let (spec, mut world) = (test_aggregation(&["m"], &[Total]), World::default());
+    let spec = test_aggregation(&["m"], &[Total]);
+    let mut world = World::default();
     world.write_counter(&pod_labels("a"), -5 * DAY_MINUTES..1);
     world.store.0.get_mut().rejects_writes = true;
     world.evaluate_at(&spec, 0).await;
@@ -144,7 +149,8 @@ async fn inputs_expire_only_after_their_outputs_are_stored() {
 
 #[tokio::test]
 async fn samples_that_are_too_late_are_counted_and_kept_until_settle_is_raised() {
-    let (spec, mut world) = (test_aggregation(&["m"], &[Total]), World::default());
+    let spec = test_aggregation(&["m"], &[Total]);
+    let mut world = World::default();
     world.write_counter(&pod_labels("a"), -DAY_MINUTES..1);
     world.evaluate_minutes(&spec, 0..1).await;
     world.write_counter(&pod_labels("late"), -300..-290);
@@ -159,7 +165,8 @@ async fn samples_that_are_too_late_are_counted_and_kept_until_settle_is_raised()
 
 #[tokio::test]
 async fn backlog_is_aggregated_after_an_outage_longer_than_settle() {
-    let (spec, mut world) = (test_aggregation(&["m"], &[Total]), World::default());
+    let spec = test_aggregation(&["m"], &[Total]);
+    let mut world = World::default();
     world.write_counter(&pod_labels("a"), 0..1);
     world.evaluate_minutes(&spec, 0..1).await;
     world.evaluate_minutes(&spec, 300..320).await;
@@ -170,7 +177,8 @@ async fn backlog_is_aggregated_after_an_outage_longer_than_settle() {
 
 #[tokio::test]
 async fn deleting_inputs_does_not_change_their_outputs() {
-    let (spec, mut world) = (test_aggregation(&["m"], &[Total]), World::default());
+    let spec = test_aggregation(&["m"], &[Total]);
+    let mut world = World::default();
     world.write_counter(&pod_labels("a"), -99..1);
     world.write_counter(&pod_labels("b"), -99..1);
     world.evaluate_minutes(&spec, 0..1).await;
@@ -184,8 +192,9 @@ async fn deleting_inputs_does_not_change_their_outputs() {
 
 #[tokio::test]
 async fn narrowed_aggregation_continues_its_total_and_counts_late_samples() {
-    let (wide, narrow, mut world) =
-        (test_aggregation(&["m"], &[Total]), test_aggregation(&["m{pod='a'}"], &[Total]), World::default());
+    let wide = test_aggregation(&["m"], &[Total]);
+    let narrow = test_aggregation(&["m{pod='a'}"], &[Total]);
+    let mut world = World::default();
     world.write_counter(&pod_labels("a"), -999..-9);
     world.write_counter(&pod_labels("b"), -999..1);
     world.evaluate_minutes(&wide, 0..1).await;
@@ -272,7 +281,8 @@ async fn inputs_that_an_earlier_relabeling_dropped_do_not_expire() {
 
 #[tokio::test]
 async fn widened_aggregation_retains_inputs_that_its_outputs_lack() {
-    let (narrow, mut world) = (test_aggregation(&["m{pod='a'}"], &[Total]), World::default());
+    let narrow = test_aggregation(&["m{pod='a'}"], &[Total]);
+    let mut world = World::default();
     let other = pod_labels("a").with_label(METRIC_NAME, "n");
     for labels in [pod_labels("a"), pod_labels("b"), other] {
         world.write_counter(&labels, -2 * DAY_MINUTES + 1..1);
@@ -294,7 +304,8 @@ async fn widened_aggregation_retains_inputs_that_its_outputs_lack() {
 
 #[tokio::test]
 async fn legacy_total_continues_from_its_settled_part() {
-    let (spec, mut world) = (test_aggregation(&["m"], &[Total]), World::default());
+    let spec = test_aggregation(&["m"], &[Total]);
+    let mut world = World::default();
     let output =
         |suffix: &str| Labels::empty().with_label(METRIC_NAME, &format!("m:1m_without_pod_total{suffix}"));
     world.write_counter(&pod_labels("a"), -29..1);
@@ -318,7 +329,8 @@ async fn an_aggregation_of_outputs_follows_their_revisions() {
     let first = test_aggregation(&["m"], &[Total]);
     let second =
         edited_spec(&test_aggregation(&["m:1m_without_pod_total"], &[Max]), |spec| spec.without.clear());
-    let (mut world, mut other_cache) = (World::default(), AggregationCache::default());
+    let mut world = World::default();
+    let mut other_cache = AggregationCache::default();
     world.write_counter(&pod_labels("a"), -9..1);
 
     for minute in 0..3 {
@@ -336,7 +348,8 @@ async fn an_aggregation_of_outputs_follows_their_revisions() {
 
 #[tokio::test]
 async fn output_with_another_writer_is_an_error_and_its_inputs_are_retained() {
-    let (spec, mut world) = (test_aggregation(&["m"], &[Total]), World::default());
+    let spec = test_aggregation(&["m"], &[Total]);
+    let mut world = World::default();
     world.write_counter(&pod_labels("a"), 0..2);
     world.evaluate_minutes(&spec, 0..1).await;
 

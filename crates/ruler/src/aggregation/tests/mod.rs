@@ -181,7 +181,8 @@ impl World {
     }
 
     async fn evaluate_at(&mut self, spec: &Arc<Aggregation>, minute: i64) {
-        let (tenant, mut report) = (TenantId::anonymous(), Report::default());
+        let tenant = TenantId::anonymous();
+        let mut report = Report::default();
         let target = EvaluationTarget { spec, tenant: &tenant, legacy_key: "legacy" };
         self.store.0.get_mut().reads = 0;
 
@@ -255,7 +256,8 @@ fn test_aggregation(selectors: &[&str], outputs: &[AggregationOutput]) -> Arc<Ag
 }
 
 fn histogram_with_count(count: f64) -> SampleValue {
-    let (positive_spans, positive_buckets) = (vec![Span { offset: 0, length: 1 }], vec![count]);
+    let positive_spans = vec![Span { offset: 0, length: 1 }];
+    let positive_buckets = vec![count];
     Histogram(Arc::new(model::Histogram {
         count,
         sum: count,

@@ -25,8 +25,10 @@ struct Input {
 fn random_input(random: &mut Random, number: usize) -> Input {
     let labels = pod_labels(&number.to_string()).with_label("job", GROUPS[random.next_below(3) as usize]);
     let mut time = START + MINUTES.start * MINUTE + random.next_below((MINUTES.end - MINUTES.start) * MINUTE);
-    let (step, lag) = ([15_000, 40_000, 130_000][random.next_below(3) as usize], random.next_below(4));
-    let (mut value, mut samples) = (0, Vec::new());
+    let step = [15_000, 40_000, 130_000][random.next_below(3) as usize];
+    let lag = random.next_below(4);
+    let mut value = 0;
+    let mut samples = Vec::new();
 
     for _ in 0..=random.next_below(100) {
         value = if random.next_below(15) == 0 { random.next_below(5) } else { value + random.next_below(10) };
@@ -48,8 +50,11 @@ fn random_input(random: &mut Random, number: usize) -> Input {
 /// Computes the value of an output at the end of an interval directly from its definition.
 fn naive_output_value(output: Output, series: &[&Input], end: i64) -> Option<f64> {
     let is_inside = |time: i64| end - MINUTE < time && time <= end;
-    let (mut samples, mut rates, mut gauges) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut increase, mut series_count) = (0.0, 0);
+    let mut samples = Vec::new();
+    let mut rates = Vec::new();
+    let mut gauges = Vec::new();
+    let mut increase = 0.0;
+    let mut series_count = 0;
     for input in series {
         let samples_so_far: Vec<(i64, f64)> =
             input.samples.iter().map(|sample| (sample.0, sample.1)).filter(|s| s.0 <= end).collect();
@@ -62,7 +67,8 @@ fn naive_output_value(output: Output, series: &[&Input], end: i64) -> Option<f64
 
         let non_stale: Vec<(i64, f64)> =
             samples_so_far.into_iter().filter(|(_, value)| !value.is_nan()).collect();
-        let (mut own_increase, mut elapsed) = (0.0, 0);
+        let mut own_increase = 0.0;
+        let mut elapsed = 0;
         for (position, (time, value)) in non_stale.iter().copied().enumerate() {
             let previous = position.checked_sub(1).map(|position| non_stale[position]);
             let step = match previous {
@@ -123,7 +129,8 @@ fn check_output(
             |(time, value, _): &(i64, f64, i64)| !value.is_nan() && (0..LINGER).contains(&(end - time));
         let is_required =
             !output.is_total() || series.iter().any(|input| input.samples.iter().any(is_recent));
-        let (actual, expected) = (stored.get(&end).copied(), naive_output_value(output, &series, end));
+        let actual = stored.get(&end).copied();
+        let expected = naive_output_value(output, &series, end);
         let is_correct = match (actual, expected) {
             (Some(actual), Some(expected)) => (actual - expected).abs() < 1e-9,
             (None, Some(_)) => !is_required,
@@ -141,7 +148,9 @@ fn check_output(
 
 #[tokio::test]
 async fn outputs_equal_a_naive_computation() {
-    let (mut compared, mut crashes, mut rejections) = (0, 0, 0);
+    let mut compared = 0;
+    let mut crashes = 0;
+    let mut rejections = 0;
     for seed in 1..=6_u64 {
         let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let inputs: Vec<Input> = (0..30).map(|number| random_input(&mut random, number)).collect();
@@ -157,8 +166,10 @@ async fn outputs_equal_a_naive_computation() {
 
         let mut pending: Vec<_> =
             inputs.iter().flat_map(|input| input.samples.iter().map(move |s| (&input.labels, *s))).collect();
-        let (mut world, mut version) = (World::default(), 0);
-        let (outage_start, limit_start) = (random.next_below(100), random.next_below(150));
+        let mut world = World::default();
+        let mut version = 0;
+        let outage_start = random.next_below(100);
+        let limit_start = random.next_below(150);
         let last_minute = MINUTES.end + 140;
         for minute in 0..=last_minute {
             if seed % 2 == 0 && (outage_start..outage_start + 110).contains(&minute) {

@@ -159,7 +159,8 @@ impl Region {
     }
 
     fn flush_notifications(&self, quorum: &mut QuorumSpan) {
-        let (mut state, now) = (self.state.lock(), self.world.now_ms());
+        let mut state = self.state.lock();
+        let now = self.world.now_ms();
         quorum.record_quorum_at(now);
         state.expire_alerts(&self.config, *quorum, now);
         state.set_standby(&self.standby.lock());
@@ -193,7 +194,8 @@ impl Region {
     }
 
     async fn poll_other_region(self: Arc<Self>, manager: Arc<Manager>, group: Group) {
-        let (world, other) = (&self.world, 1 - self.index);
+        let world = &self.world;
+        let other = 1 - self.index;
         let names: BTreeSet<String> = group.rules.iter().map(|rule| rule.name.clone()).collect();
         sleep_ms(200 + 300 * self.index as i64).await;
         loop {
@@ -225,7 +227,8 @@ impl Region {
 
         let is_named = |region: &usize| expr.contains(&format!("\"{}\"", REGIONS[*region]));
         let names_region = (0..3).any(|region| is_named(&region));
-        let (mut readable, mut latency_ms) = (Vec::new(), 5);
+        let mut readable = Vec::new();
+        let mut latency_ms = 5;
         for region in
             (0..3).map(|offset| (self.index + offset) % 3).filter(|region| !names_region || is_named(region))
         {

@@ -109,7 +109,8 @@ impl World {
 
         let mut faults = Vec::new();
         for _ in 0..random.next_in_range(2..7) {
-            let (time, from) = (random.next_period(0..8), random.next_in_range(0..2) as usize);
+            let time = random.next_period(0..8);
+            let from = random.next_in_range(0..2) as usize;
             let to = (from + random.next_in_range(1..3) as usize) % 3;
             match random.next_in_range(0..5) {
                 0 => faults.push((time, Fault::Link { from, to, timeout: 0 })),

@@ -54,7 +54,8 @@ fn a_group_that_dies_alerts_and_keeps_its_burn_rate_alert_until_the_timeout() {
             "ticket_alert": {"disable": true},
             "no_data_alert": {"group_timeout": "10m"},
         });
-        let (store, group) = (store_with_three_jobs(), group_with_alerting(&sli, &alerting));
+        let store = store_with_three_jobs();
+        let group = group_with_alerting(&sli, &alerting);
         let mut states = Vec::new();
 
         for minute in 9..24 {
@@ -74,7 +75,8 @@ fn a_group_that_dies_alerts_and_keeps_its_burn_rate_alert_until_the_timeout() {
 fn group_is_not_reported_missing_if_it_returns_is_excluded_or_may_disappear() {
     let sli = json!({"events": {"error_query": FAILED_BY_JOB, "total_query": TOTAL_BY_JOB}});
     let pages_after_loss = |later: &Group, returns: bool| {
-        let (store, mut states) = (store_with_three_jobs(), Vec::new());
+        let store = store_with_three_jobs();
+        let mut states = Vec::new();
         firing_pages(&store, &slo_group(&sli), &mut states, 9);
         if returns {
             store.scrape_counter("requests{job='dead', pod='new', code='200'}", 41..45, 0.0);
@@ -94,7 +96,8 @@ fn group_is_not_reported_missing_if_it_returns_is_excluded_or_may_disappear() {
 
 #[test]
 fn a_series_without_the_bucket_is_flagged_and_neither_good_nor_bad() {
-    let (count, bucket) = ("rate(latency_count[W])", "rate(latency_bucket{le='0.3'}[W])");
+    let count = "rate(latency_count[W])";
+    let bucket = "rate(latency_bucket{le='0.3'}[W])";
     for (sum, job) in [("sum by (job)", " b"), ("sum", "")] {
         for errors in [
             format!("{sum} ({count}) - {sum} ({bucket})"),
@@ -163,8 +166,8 @@ fn buckets_may_have_fewer_labels_than_their_count() {
     memory.scrape_counter("latency_count{pod='a', version='1'}", 0..30, 1_000.0);
     memory.scrape_counter("latency_bucket{pod='a', le='0.3'}", 0..30, 999.0);
     let total = "sum(rate(latency_count[W]))";
-    let (group, mut states) =
-        (events_slo(&format!("{total} - sum(rate(latency_bucket{{le='0.3'}}[W]))"), total), Vec::new());
+    let group = events_slo(&format!("{total} - sum(rate(latency_bucket{{le='0.3'}}[W]))"), total);
+    let mut states = Vec::new();
 
     for minute in [10, 26] {
         assert!(memory.evaluate_rules(&group, &mut states, START + minute * MINUTE, |_| true).is_empty());
@@ -180,7 +183,8 @@ fn a_filter_removes_every_window_of_a_latency_slo() {
     memory.scrape_counter("latency_count", 0..30, 100.0);
     memory.scrape_counter("latency_bucket{le='0.3'}", 0..30, 10.0);
     memory.scrape_counter("maintenance", 20..30, 0.0);
-    let (count, filter) = ("sum(rate(latency_count[W]))", "unless on () maintenance");
+    let count = "sum(rate(latency_count[W]))";
+    let filter = "unless on () maintenance";
     let errors = format!("({count} - sum(rate(latency_bucket{{le='0.3'}}[W]))) {filter}");
     let group = events_slo(&errors, &format!("{count} {filter}"));
     memory.backfill_counts(&group, START + 28 * MINUTE);
@@ -277,7 +281,8 @@ fn good_events_without_series_that_cannot_be_counted_as_zero_are_flagged() {
         let store = MemoryStore::default();
         store.scrape_counter("requests", 0..30, 10.0);
         store.scrape_counter("good", 0..if has_good_events { 30 } else { 0 }, 10.0);
-        let (group, mut states) = (events_slo(&errors, TOTAL), Vec::new());
+        let group = events_slo(&errors, TOTAL);
+        let mut states = Vec::new();
 
         store.evaluate_rules(&group, &mut states, START + 10 * MINUTE, is_fast_rule);
         let firing = store.evaluate_rules(&group, &mut states, START + 25 * MINUTE, is_fast_rule);

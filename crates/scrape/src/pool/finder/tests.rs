@@ -18,7 +18,8 @@ const DROPPED_TARGETS: usize = 4;
 
 /// Starts an HTTP discovery service. The returned counter sets how many targets it serves.
 async fn start_discovery_service(targets: &Server) -> (Server, Arc<AtomicUsize>) {
-    let (host, count) = (targets.host(), Arc::new(AtomicUsize::new(TARGETS + DROPPED_TARGETS)));
+    let host = targets.host();
+    let count = Arc::new(AtomicUsize::new(TARGETS + DROPPED_TARGETS));
     let served_count = Arc::clone(&count);
     let server = Server::start_on_other_host(move |_| {
         let group = |n| format!(r#"{{"targets": ["{host}"], "labels": {{"instance": "t{n}"}}}}"#);
@@ -33,7 +34,8 @@ async fn start_discovery_service(targets: &Server) -> (Server, Arc<AtomicUsize>)
 }
 
 fn configure_http_discovery(job: &mut JobConfig, service: &Server) {
-    let (url, refresh) = (Secret::new(service.url("/")), Duration::from_millis(400));
+    let url = Secret::new(service.url("/"));
+    let refresh = Duration::from_millis(400);
     job.discovery = vec![Discovery::Http { url, refresh, http: Box::new(HttpConfig::default()) }];
     let dropped_instances: Vec<String> =
         (TARGETS..TARGETS + DROPPED_TARGETS).map(|n| format!("t{n}")).collect();

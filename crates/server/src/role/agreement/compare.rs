@@ -107,10 +107,8 @@ pub(super) fn compare_settings(me: &Member, members: &[Member], is_complete: boo
         let names = |wanted: &dyn Fn(&Member) -> bool| {
             members.iter().filter(|m| wanted(m)).map(|m| &*m.name).collect::<Vec<_>>()
         };
-        let (capable, configured) = (
-            names(&|m| m.settings.has_role_and_work(role)),
-            names(&|m| m.is_up && m.settings.work.contains(role)),
-        );
+        let capable = names(&|m| m.settings.has_role_and_work(role));
+        let configured = names(&|m| m.is_up && m.settings.work.contains(role));
         let detail = if up().any(|member| member.settings.has_role_and_work(role)) {
             continue;
         } else if !capable.is_empty() {

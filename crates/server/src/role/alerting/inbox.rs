@@ -69,7 +69,8 @@ impl AlertQueue {
     }
 
     fn push(&mut self, (sequence, alert): SequencedAlert) {
-        let (key, rule) = (alert_key(&alert), rule_key(&alert));
+        let key = alert_key(&alert);
+        let rule = rule_key(&alert);
         if self.alerts.insert(key, (sequence, alert)).is_none() {
             self.queues.entry(rule).or_default().push_back(key);
         }
@@ -128,7 +129,8 @@ impl Inbox {
     /// Queues alerts. Returns the sequence number of this call and the labels of the alerts that
     /// did not fit.
     fn enqueue(&self, alerts: Vec<Alert>) -> (u64, Vec<Labels>) {
-        let (mut queue, mut dropped) = (self.queue.lock(), Vec::new());
+        let mut queue = self.queue.lock();
+        let mut dropped = Vec::new();
         let sequence = queue.next_sequence;
         queue.next_sequence += 1;
 
@@ -145,7 +147,9 @@ impl Inbox {
 
     /// Removes and returns a batch of at most `count` alerts.
     fn take_batch(&self, count: usize) -> Vec<SequencedAlert> {
-        let (mut queue, mut batch, mut bytes) = (self.queue.lock(), Vec::new(), 0);
+        let mut queue = self.queue.lock();
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while batch.len() < count
             && bytes < MAX_BATCH_BYTES
             && let Some(next) = queue.pop()
@@ -183,7 +187,8 @@ impl Inbox {
         alerting: alert::Alerting,
         lease_holder: RemoteLeaseHolder,
     ) {
-        let (alerting, lease_holder) = (&alerting, &lease_holder);
+        let alerting = &alerting;
+        let lease_holder = &lease_holder;
         let send_batch = |alerts: Vec<Alert>| async move {
             if alerting.holds_lease() {
                 alerting.put_alerts(alerts).await.map(drop)
@@ -200,7 +205,8 @@ impl Inbox {
         send_batch: impl Fn(Vec<Alert>) -> F,
         on_rejected: impl Fn(Labels, &str),
     ) {
-        let (mut batch_size, mut has_warned) = (MAX_BATCH_ALERTS, false);
+        let mut batch_size = MAX_BATCH_ALERTS;
+        let mut has_warned = false;
         loop {
             let mut parts = vec![self.take_batch(batch_size)];
             if parts[0].is_empty() {
@@ -279,8 +285,8 @@ mod tests {
 
     #[test]
     fn a_flood_of_large_alerts_leaves_room_in_the_queue_and_in_the_next_batch() {
-        let (inbox, annotations) =
-            (Inbox::default(), Labels::from_pairs([("a", "x".repeat(60_000))]).unwrap());
+        let inbox = Inbox::default();
+        let annotations = Labels::from_pairs([("a", "x".repeat(60_000))]).unwrap();
         let flood = (0..MAX_QUEUED + 5)
             .map(|i| Alert { annotations: annotations.clone(), ..test_alert("Wordy", i, 10) });
         assert_eq!(inbox.enqueue(flood.collect()).1.len(), 5);
@@ -295,7 +301,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_rejected_alert_of_a_batch_is_dropped() {
-        let (inbox, accepted, dropped) = (Inbox::default(), Mutex::new(0), Mutex::new(Vec::new()));
+        let inbox = Inbox::default();
+        let accepted = Mutex::new(0);
+        let dropped = Mutex::new(Vec::new());
         inbox.enqueue((0..50).map(|i| test_alert("Good", i, 10)).chain([test_alert("Bad", 0, 10)]).collect());
         let send_batch = |alerts: Vec<Alert>| {
             let is_good = alerts.iter().all(|alert| alert_name(alert) == "Good");

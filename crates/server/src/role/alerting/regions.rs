@@ -33,7 +33,8 @@ impl GlobalGroups {
     /// Returns the names of the alerts whose rules are all up to date and have read all their
     /// regions.
     fn complete_alerts(&self) -> BTreeSet<String> {
-        let (mut complete, mut incomplete) = (BTreeSet::new(), BTreeSet::new());
+        let mut complete = BTreeSet::new();
+        let mut incomplete = BTreeSet::new();
         for group in &*self.groups.lock() {
             let names = group.rules.iter().filter(|rule| rule.is_alerting()).map(|rule| rule.name.clone());
             // A failure to read the store is ignored here, because `are_evaluated_since` logs it.
@@ -118,7 +119,8 @@ pub(super) async fn poll_regions(
     groups: Arc<GlobalGroups>,
     standby_gauge: Gauge,
 ) {
-    let (mut peers, mut last_logged) = (BTreeMap::<String, PeerRegion>::new(), None);
+    let mut peers = BTreeMap::<String, PeerRegion>::new();
+    let mut last_logged = None;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let has_rules = alerting.with_global_alerts(|global| !global.names.is_empty());

@@ -130,7 +130,8 @@ impl TenantConfigs {
 
     /// Applies configuration changes made on any node, until this node stops.
     pub(super) async fn watch_changes(self: Arc<Self>) -> Result<(), Failure> {
-        let (mut changes, mut applied_version) = (self.store.watch_changes(), Ok(None));
+        let mut changes = self.store.watch_changes();
+        let mut applied_version = Ok(None);
         while changes.changed().await.is_ok() {
             let version = self.store.get(VERSION_KEY);
             if version != applied_version {
@@ -163,8 +164,8 @@ impl api::AlertmanagerConfigStore for TenantConfigs {
                 })?;
             }
 
-            let (version, mut changes) =
-                (RandomState::new().hash_one(0).to_string().into_bytes(), self.store.watch_changes());
+            let version = RandomState::new().hash_one(0).to_string().into_bytes();
+            let mut changes = self.store.watch_changes();
             self.store
                 .compare_and_set(
                     Vec::new(),

@@ -33,7 +33,8 @@ pub(super) struct BackupMetrics {
 
 impl BackupMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
-        let (metrics, registry) = (Self::default(), registry.sub_registry_with_prefix("isobar_backup"));
+        let metrics = Self::default();
+        let registry = registry.sub_registry_with_prefix("isobar_backup");
         registry.register(
             "last_success_timestamp_seconds",
             "When the cluster's last backup was complete; 0 if there is none",
@@ -92,7 +93,8 @@ impl RunningNode {
     }
 
     pub(super) async fn run_backups(&self) -> Infallible {
-        let (coordinator, mut offer) = (self.replication.coordinator(), None);
+        let coordinator = self.replication.coordinator();
+        let mut offer = None;
         loop {
             let Some(schedule) = self.poll_backup_schedule().await else {
                 if offer.take().is_some()

@@ -52,7 +52,8 @@ impl ApiComponents {
         }));
 
         let registry = Arc::new(registry);
-        let (readiness, stop) = (Arc::clone(&node.readiness), CancellationToken::new());
+        let readiness = Arc::clone(&node.readiness);
+        let stop = CancellationToken::new();
         Self { sink, registry, metrics, settings, not_active, start_ms, readiness, stop }
     }
 }
@@ -60,8 +61,10 @@ impl ApiComponents {
 /// Builds the state that the HTTP handlers share.
 pub(super) fn build_api_state(node: &Arc<RunningNode>, parts: ApiComponents) -> ApiState {
     let ApiComponents { sink, registry, metrics, settings, not_active, start_ms, readiness, stop } = parts;
-    let (flags, replication) = (&node.flags, Arc::clone(&node.replication));
-    let (type_and_unit_labels, delta_mode) = (settings.type_and_unit_labels, settings.delta_mode);
+    let flags = &node.flags;
+    let replication = Arc::clone(&node.replication);
+    let type_and_unit_labels = settings.type_and_unit_labels;
+    let delta_mode = settings.delta_mode;
     let data_dir = node.roles.store.then(|| flags.data_dir.clone());
     let usage = super::usage::Usage::start(data_dir, Arc::downgrade(&node.ingest));
 
@@ -145,7 +148,8 @@ fn config_reader<T>(
 }
 
 fn runtime_info(node: &Arc<RunningNode>, start_ms: i64) -> Arc<dyn Fn() -> RuntimeInfo + Send + Sync> {
-    let (node, process) = (Arc::clone(node), process_info(start_ms));
+    let node = Arc::clone(node);
+    let process = process_info(start_ms);
     Arc::new(move || {
         let (reload_success, last_config_ms) = node.reload_state.status();
         let retention = node.replication.describe_retention();

@@ -25,7 +25,8 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) fn share_rejections(replication: &Arc<Replication>) -> Arc<Rejections> {
     let rejections =
         Arc::new(Rejections::with_peers(Arc::new(ListCollector(Arc::clone(replication), REJECTIONS))));
-    let (local, storage) = (Arc::downgrade(&rejections), Arc::downgrade(replication));
+    let local = Arc::downgrade(&rejections);
+    let storage = Arc::downgrade(replication);
     let export = move || Some(local.upgrade()?.export_entries(&*storage.upgrade()?));
     replication.coordinator().register_handler(REJECTIONS, Arc::new(ExportResponder(export)));
     rejections
@@ -33,7 +34,8 @@ pub(super) fn share_rejections(replication: &Arc<Replication>) -> Arc<Rejections
 
 /// Serves this node's HA pairs to the other nodes, and returns the collector of all nodes' pairs.
 pub(super) fn share_ha_pairs(replication: &Arc<Replication>, ingest: &Arc<Ingest>) -> Arc<dyn HaPeers> {
-    let (router, storage) = (Arc::downgrade(ingest), Arc::downgrade(replication));
+    let router = Arc::downgrade(ingest);
+    let storage = Arc::downgrade(replication);
     let export = move || {
         let mut pairs = storage.upgrade()?.ha_pairs();
         pairs.extend(router.upgrade()?.unmerged_replicas());

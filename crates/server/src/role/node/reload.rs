@@ -121,7 +121,8 @@ impl RunningNode {
     }
 
     async fn save_last_good(&self) {
-        let (sources, dir) = (self.current.load().sources.clone(), self.flags.data_dir.clone());
+        let sources = self.current.load().sources.clone();
+        let dir = self.flags.data_dir.clone();
         let saved = tokio::task::spawn_blocking(move || sources.save_last_good(&dir)).await;
         if let Err(error) = saved.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(%error, "failed to save the last good configuration");

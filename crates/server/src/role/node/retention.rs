@@ -87,8 +87,9 @@ pub(super) async fn update_ingest_limits(
     horizon_known: tokio::sync::oneshot::Sender<()>,
 ) {
     let mut horizon_known = Some(horizon_known);
-    let (mut cluster_time, mut observed_at, mut applied) =
-        (i64::MIN, clock.monotonic_time(), ingest::Limits::default());
+    let mut cluster_time = i64::MIN;
+    let mut observed_at = clock.monotonic_time();
+    let mut applied = ingest::Limits::default();
     loop {
         let horizon = replication.retention_horizon();
         if horizon.now != cluster_time {
@@ -168,7 +169,8 @@ mod tests {
     #[test]
     fn unset_retention_requests_nothing_and_omitted_limits_are_unlimited() {
         let file = |retention: &str| format!("storage: {{tsdb: {{retention: {retention}}}}}");
-        let (time, size) = ("--storage.tsdb.retention.time=30d", "--storage.tsdb.retention.size=10GB");
+        let time = "--storage.tsdb.retention.time=30d";
+        let size = "--storage.tsdb.retention.size=10GB";
         assert_requested(&[], "", &[]);
         assert_requested(&[], "storage: {tsdb: {out_of_order_time_window: 30m}}", &[]);
         assert_requested(&[time], "", &[("retention", "30d")]);

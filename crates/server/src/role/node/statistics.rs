@@ -62,7 +62,8 @@ impl CardinalityStatistics {
 
     /// Returns the stored read counts of a tenant, and the raw record that they were decoded from.
     fn load_stored_reads(&self, tenant: &TenantId) -> Result<(MetricReads, Option<Vec<u8>>), Failure> {
-        let (mut reads, record) = (MetricReads::new(self.started_ms), self.store.get(&reads_key(tenant))?);
+        let mut reads = MetricReads::new(self.started_ms);
+        let record = self.store.get(&reads_key(tenant))?;
         if let Some(record) = &record {
             reads.merge(&map_json_error(serde_json::from_slice(record))?, self.clock.now_ms());
         }
@@ -144,7 +145,8 @@ impl api::CardinalitySource for CardinalityStatistics {
             }))
             .await;
 
-            let (mut reads, mut warnings) = (self.load_stored_reads(tenant)?.0, Vec::new());
+            let mut reads = self.load_stored_reads(tenant)?.0;
+            let mut warnings = Vec::new();
             for ((_, name), response) in members.iter().zip(responses) {
                 match response {
                     Ok(unsaved) => {

@@ -44,7 +44,8 @@ pub(super) async fn publish_rejections(
 ) -> Infallible {
     let mut rejected = rejected.subscribe();
     loop {
-        let (current, config) = (rejected.borrow_and_update().clone(), config.borrow().clone());
+        let current = rejected.borrow_and_update().clone();
+        let config = config.borrow().clone();
         if let Some(config) = config {
             for (object, reason) in &current {
                 if let Err(error) = create_event(&config.access, object, reason).await {

@@ -128,7 +128,8 @@ async fn batch_changes(coordinator: Coordinator, mut pending: mpsc::UnboundedRec
             [&change.before, &change.after].into_iter().flatten().map(Vec::len).sum::<usize>()
         };
 
-        let (mut bytes, mut changes) = (size(&first), vec![first]);
+        let mut bytes = size(&first);
+        let mut changes = vec![first];
         while changes.len() < BATCH_LIMITS.0
             && bytes < BATCH_LIMITS.1
             && let Ok(next) = pending.try_recv()

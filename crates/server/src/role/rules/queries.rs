@@ -74,8 +74,8 @@ impl RuleQueries {
             Options { missing_regions: Some(missing_regions.clone()), ..Options::for_tenant(tenant.clone()) };
         let outcome = self.frontend.instant_query(expr, time, &options).await;
 
-        let (missing, warnings) =
-            (missing_regions.region_names(), missing_regions.warning_messages().join("; "));
+        let missing = missing_regions.region_names();
+        let warnings = missing_regions.warning_messages().join("; ");
         for region in missing.iter().filter(|region| !missing_regions.is_dispensable(region)) {
             self.missing_region_counts.get_or_create(&[("region", region.clone())]).inc();
         }

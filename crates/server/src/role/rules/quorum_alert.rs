@@ -86,7 +86,8 @@ pub(super) fn start(
     clock: &Arc<dyn Clock>,
     external_url: String,
 ) {
-    let (external_alertmanagers, clock) = (Arc::clone(external_alertmanagers), Arc::clone(clock));
+    let external_alertmanagers = Arc::clone(external_alertmanagers);
+    let clock = Arc::clone(clock);
     let watcher = QuorumWatcher {
         alerting: alerting.clone(),
         external_alertmanagers,
@@ -130,8 +131,11 @@ impl Rules {
 
 impl QuorumWatcher {
     async fn run(self) {
-        let (built_in, mut detector) = (self.alerting.api_handle(), OutageDetector::default());
-        let (mut firing, mut next_hold, mut next_resend) = (None::<OutgoingAlert>, FALLBACK_AFTER_CHECKS, 0);
+        let built_in = self.alerting.api_handle();
+        let mut detector = OutageDetector::default();
+        let mut firing = None::<OutgoingAlert>;
+        let mut next_hold = FALLBACK_AFTER_CHECKS;
+        let mut next_resend = 0;
         // The number of consecutive checks in which no node had the role to evaluate rules.
         let mut unassigned_checks = 0u64;
         loop {

@@ -75,7 +75,8 @@ impl RegionOutages {
     async fn probe_region(&self, region: &Region, tenant: &TenantId, previous_probe_ms: i64) {
         let status = region.link.probe_status(tenant).await;
         let is_available = status.endpoints.iter().any(|(_, outcome)| outcome.is_ok());
-        let (mut outages, now) = (self.outages.lock(), self.clock.now_ms());
+        let mut outages = self.outages.lock();
+        let now = self.clock.now_ms();
         match outages.get_mut(&region.name).filter(|outage| !outage.is_over) {
             Some(outage) if is_available => outage.is_over = true,
             Some(outage) => outage.time.end = now,

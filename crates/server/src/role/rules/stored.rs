@@ -43,7 +43,8 @@ struct LoadedGroup {
 }
 
 fn group_key(tenant: &TenantId, namespace: &str, group: &str) -> Vec<u8> {
-    let (namespace, group) = (golang::query_escape(namespace), golang::query_escape(group));
+    let namespace = golang::query_escape(namespace);
+    let group = golang::query_escape(group);
     format!("{KEY_PREFIX}{}/{namespace}/{group}", tenant.as_str()).into_bytes()
 }
 
@@ -98,8 +99,9 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
 
     /// Returns the stored groups of all tenants, ready to run.
     pub(super) fn load_all_groups(&self, defaults: Defaults) -> Result<Vec<Group>, Failure> {
-        let (records, limits, mut loaded) =
-            (self.coordinator.scan_prefix(KEY_PREFIX.as_bytes())?, self.limits.load(), self.loaded.lock());
+        let records = self.coordinator.scan_prefix(KEY_PREFIX.as_bytes())?;
+        let limits = self.limits.load();
+        let mut loaded = self.loaded.lock();
         let mut previous = std::mem::take(&mut *loaded);
         for (key, text) in records {
             let Some((tenant, ..)) = parse_group_key(&key) else { continue };
@@ -115,7 +117,8 @@ tracing::error!(%tenant, %namespace, %group, error = %errors.join("; "), "failed
     /// Fails if storing `group` under `key` would exceed a limit of `tenant`.
     fn check_limits(&self, tenant: &TenantId, key: &[u8], group: &GroupSpec) -> Result<(), Failure> {
         let table = self.limits.load();
-        let (limits, rules) = (table.for_tenant(tenant.as_str()), group.rules.len() as u64);
+        let limits = table.for_tenant(tenant.as_str());
+        let rules = group.rules.len() as u64;
         let stored = self.coordinator.scan_prefix(format!("{KEY_PREFIX}{tenant}/").as_bytes())?;
         let is_new = stored.iter().all(|(stored_key, _)| stored_key != key);
 

@@ -24,7 +24,9 @@ impl StatefulSet {
     /// Delays a requested stop until the cluster can do without this node, or the grace period is
     /// ending.
     pub(in crate::role) async fn wait_until_safe_to_stop(&self, replication: &Arc<Replication>) {
-        let (started, mut lost_since, mut last_state) = (Instant::now(), None, None);
+        let started = Instant::now();
+        let mut lost_since = None;
+        let mut last_state = None;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let read = async {

@@ -291,7 +291,8 @@ mod tests {
     }
 
     fn check_all(shard: &Shard, day: Option<i64>) -> Result<u64, StorageError> {
-        let (mut read, mut position) = (0, None);
+        let mut read = 0;
+        let mut position = None;
         loop {
             let (bytes, next) = shard.verify_checksums(day, position, 1000)?;
             read += bytes;
@@ -302,10 +303,11 @@ mod tests {
 
     #[test]
     fn day_digest_is_independent_of_page_boundaries() {
-        let (a, mut b) = (node_with_samples(7), node_with_samples(40));
+        let a = node_with_samples(7);
+        let mut b = node_with_samples(40);
         let day = day_of(START) + 1;
-        let (digest_a, digest_b) =
-            (compute_digest(&a.shard, day).unwrap(), compute_digest(&b.shard, day).unwrap());
+        let digest_a = compute_digest(&a.shard, day).unwrap();
+        let digest_b = compute_digest(&b.shard, day).unwrap();
         assert_eq!(digest_a.hash, digest_b.hash);
         assert_ne!(Some(digest_a.hash), compute_digest(&a.shard, day + 1).map(|digest| digest.hash));
 

@@ -219,7 +219,8 @@ impl Shard {
     ) -> Result<(), StorageError> {
         let mut pages: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
         let rewritten = compact_pages(&[MergeInput { page, masks }], TARGET_ROWS, |bytes, summary| {
-            let (min_time, max_time) = (summary.min_time, summary.max_time);
+            let min_time = summary.min_time;
+            let max_time = summary.max_time;
             let new_key = PageKey { min_time, max_time, number: key.number | COMPACTED_BIT, ..*key };
             pages.push((new_key.encode(), bytes));
         });

@@ -82,7 +82,8 @@ impl Shard {
         }
 
         let _no_flush = self.flush_lock.lock();
-        let (mut state, mut batch) = (self.state.write(), Batch::default());
+        let mut state = self.state.write();
+        let mut batch = Batch::default();
         let ids = removable(&state.head.sources);
         for id in &ids {
             state.head.sources.remove(*id);
@@ -240,7 +241,8 @@ impl Shard {
 
         let mut batch = Batch::default();
         for tenant in 0..self.state.read().head.tenants.len() as u32 {
-            let (mut kept, mut any_removed) = (Vec::new(), false);
+            let mut kept = Vec::new();
+            let mut any_removed = false;
             self.visit_indexed_series(day, tenant, |labels, location| {
                 if slots_on_pages.contains(&(location.0, location.1)) {
                     kept.push((labels, location));

@@ -178,7 +178,8 @@ impl Shard {
     /// Counts the small pages of live days and records the time spans of all their pages. Neither
     /// is known after a restart.
     fn scan_live_days(&self, maintenance: &mut MaintenanceState) -> Result<(), StorageError> {
-        let (live, spans) = (self.days.live_days(), self.page_spans());
+        let live = self.days.live_days();
+        let spans = self.page_spans();
         maintenance.pending_pages.clear();
         for day in live {
             scan_prefix(&*self.kv, Family::Pages, &keys::day_prefix(day, self.id), |key, value| {
@@ -266,7 +267,8 @@ impl Shard {
             .min()
             .unwrap_or(0)
             | COMPACTED_BIT;
-        let (mut written, spans) = (0, self.page_spans());
+        let mut written = 0;
+        let spans = self.page_spans();
         let merged = compact_pages(&inputs, TARGET_ROWS, |bytes, summary| {
             let key = PageKey {
                 day,

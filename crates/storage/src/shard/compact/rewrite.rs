@@ -69,9 +69,11 @@ impl Shard {
         if with_pages && has_samples_in_memory(head, day) {
             return Ok(None);
         }
-        let (changed_at, sequence) = (with_pages.then(|| self.days.changed_at(day)), self.durable.lock().0);
+        let changed_at = with_pages.then(|| self.days.changed_at(day));
+        let sequence = self.durable.lock().0;
         let tombstones = head.tombstones.iter().filter(|t| t.index <= sequence).cloned().collect();
-        let (floors, tenants) = (Arc::clone(&head.series_floors), head.tenants.clone());
+        let floors = Arc::clone(&head.series_floors);
+        let tenants = head.tenants.clone();
         drop(state);
 
         let frees_space =
@@ -118,7 +120,8 @@ impl DayRewrite {
     /// Does about `max_bytes` of work. Returns the rewrite, or `None` if it has finished or was
     /// abandoned because the day changed.
     pub(super) fn run_step(mut self, shard: &Shard, max_bytes: u64) -> Result<Option<Self>, StorageError> {
-        let (mut cursor, mut work_bytes) = (shard.kv.scan_cursor(Family::Pages), 0);
+        let mut cursor = shard.kv.scan_cursor(Family::Pages);
+        let mut work_bytes = 0;
         // Check after creating the cursor, so that it cannot see a page written since the rewrite
         // began.
         if self.is_outdated(shard) {
@@ -128,7 +131,8 @@ impl DayRewrite {
             cursor.seek(key);
         }
 
-        let (mut parts, mut data) = (Vec::new(), SeriesData::default());
+        let mut parts = Vec::new();
+        let mut data = SeriesData::default();
         while work_bytes <= max_bytes {
             if self.slots.is_empty() {
                 self.open_group(shard, &mut *cursor)?;
@@ -171,7 +175,8 @@ impl DayRewrite {
             return Ok(());
         }
 
-        let (prefix, mut group) = (keys::day_prefix(self.day, shard.id), None);
+        let prefix = keys::day_prefix(self.day, shard.id);
+        let mut group = None;
         while let Some((bytes, value)) = cursor.entry().filter(|(key, _)| key.starts_with(&prefix)) {
             let key = PageKey::decode(bytes)
                 .ok_or_else(|| shard.report_corruption("page key", format!("{bytes:02x?}")))?;
@@ -250,7 +255,8 @@ impl DayRewrite {
     fn commit(self, shard: &Shard) -> Result<(), StorageError> {
         let Self { day, changed_at, sequence, writer, expired_samples, .. } = self;
         let record = writer.finish()?.map(|id| FileRecord { id, sequence });
-        let (key, mut batch) = (file_key(day, shard.id), Batch::default());
+        let key = file_key(day, shard.id);
+        let mut batch = Batch::default();
         match record {
             Some(record) => batch.put(Family::Index, key.clone(), record.encode()),
             None => batch.delete(Family::Index, key.clone()),

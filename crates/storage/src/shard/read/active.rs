@@ -50,7 +50,8 @@ struct SourceSeries {
 impl SourceSeries {
     fn classify(head: &Head, id: u32, since: i64, next_ref: u64) -> Self {
         let Some(source) = head.sources.get(id) else { return Self::default() };
-        let (mut series, mut ended_at) = (Self { key: source.key, ..Self::default() }, i64::MIN);
+        let mut series = Self { key: source.key, ..Self::default() };
+        let mut ended_at = i64::MIN;
 
         for (slot_index, slot) in (0u32..).zip(&source.slots) {
             if slot.series == NO_SERIES || head.series.is_evicted(slot.series) {
@@ -117,7 +118,8 @@ impl Shard {
     /// currently accepts.
     pub fn retention_floors<'a>(&self, tenant: &'a TenantId) -> impl Fn(&Labels) -> i64 + use<'a> {
         let head = &self.state.read().head;
-        let (floor, floors) = (head.floor, Arc::clone(&head.series_floors));
+        let floor = head.floor;
+        let floors = Arc::clone(&head.series_floors);
         move |labels| floor.max(floors.floor_for_series(tenant, labels))
     }
 
@@ -150,7 +152,8 @@ impl Shard {
         };
 
         // A large target has several sources with the same key, and `up` is in only one of them.
-        let (mut is_down, mut ended) = (HashMap::new(), Vec::new());
+        let mut is_down = HashMap::new();
+        let mut ended = Vec::new();
         for id in sources {
             let SourceSeries { key, active, ended_last, ended_at, inactive } =
                 SourceSeries::classify(&self.state.read().head, id, since, next_ref);

@@ -46,7 +46,8 @@ impl Shard {
         let start = range.after.saturating_add(1);
         let has_floors = floors.highest_floor(&request.tenant) > start;
         // A series can be in several indexes, and twice in one if it left memory and came back.
-        let (mut seen, mut uncertain) = (HashSet::with_capacity(candidates.len()), Vec::new());
+        let mut seen = HashSet::with_capacity(candidates.len());
+        let mut uncertain = Vec::new();
         for (row_index, (location, had_sample)) in candidates.into_iter().enumerate() {
             let row = table.row(row_index);
             let floor = if has_floors {
@@ -85,7 +86,9 @@ impl Shard {
         request: &SelectRequest,
         range: TimeRange,
     ) -> Result<(LabelTable, Vec<Candidate>), Failure> {
-        let (mut table, mut candidates, corrupt) = (LabelTable::default(), Vec::new(), |e| index_failure(&e));
+        let mut table = LabelTable::default();
+        let mut candidates = Vec::new();
+        let corrupt = |e| index_failure(&e);
         let (index, needs_head) = {
             let head = &self.readable_state()?.head;
             (head.tenant_index(&request.tenant), !self.is_sealed_day(head, range))

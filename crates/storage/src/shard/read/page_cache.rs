@@ -108,8 +108,10 @@ impl<'a> StoredPages<'a> {
         budget: &QueryBudget,
         visit: impl FnMut(&SharedPage),
     ) -> Result<(), Failure> {
-        let (shard, version) = (self.shard, self.version);
-        let (key, prefix) = ((day, shard.id.0, group), keys::group_prefix(day, shard.id, group.0, group.1));
+        let shard = self.shard;
+        let version = self.version;
+        let key = (day, shard.id.0, group);
+        let prefix = keys::group_prefix(day, shard.id, group.0, group.1);
         let is_usable = |cached: &CachedPages| {
             cached.covered_range.after <= range.after
                 && range.until <= cached.covered_range.until
@@ -149,8 +151,8 @@ impl<'a> StoredPages<'a> {
         slots: u64,
         range: TimeRange,
     ) -> Result<CachedPages, StorageError> {
-        let (mut pages, mut covered_range) =
-            (Vec::new(), TimeRange { after: skipped_until, until: i64::MAX });
+        let mut pages = Vec::new();
+        let mut covered_range = TimeRange { after: skipped_until, until: i64::MAX };
 
         // A seek takes longer than reading a small group, and the cursor is often already at the
         // next wanted group.

@@ -476,7 +476,8 @@ impl SampleReader<'_> {
 
     /// Loads the in-memory and stored pages that overlap the range for the group of `location`.
     fn open_group(&mut self, location: SampleLocation) -> Result<(), Failure> {
-        let (group_key @ (source, group), own_slot) = (location.page_group(), slot_bit(location.slot));
+        let group_key @ (source, group) = location.page_group();
+        let own_slot = slot_bit(location.slot);
         if self.group.loaded.is_some_and(|(open, slots)| open == group_key && slots & own_slot != 0) {
             return Ok(());
         }

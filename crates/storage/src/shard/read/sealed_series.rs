@@ -48,7 +48,8 @@ impl SeriesUnion {
             return Ok(());
         }
 
-        let (mut new_ids, mut next) = (RoaringBitmap::new(), self.series.len());
+        let mut new_ids = RoaringBitmap::new();
+        let mut next = self.series.len();
         for (id, (source, slot, reference)) in ids.iter().zip(index.locations(&ids)?) {
             let (series, is_new) = self.entry(SampleLocation { source, slot, reference });
             series.has_samples_for_certain = series.has_samples_for_certain || has_samples(reference);

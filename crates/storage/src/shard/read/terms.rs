@@ -74,7 +74,8 @@ impl Shard {
         let search = {
             let head = &self.readable_state()?.head;
             let Some((tenant, head_index)) = head.tenant_index(&request.tenant) else { return Ok(()) };
-            let (range, tombstones) = (clip_to_retention(head, request.range), Arc::clone(&head.tombstones));
+            let range = clip_to_retention(head, request.range);
+            let tombstones = Arc::clone(&head.tombstones);
             let floors = (head.series_floors.highest_floor(&request.tenant) > range.after.saturating_add(1))
                 .then(|| Arc::clone(&head.series_floors));
             let all_head_series_have_samples = floors.is_none()
@@ -118,7 +119,8 @@ impl Shard {
     /// Returns whether the indexes of sealed days list every series with samples in `range`, so
     /// that the head can be skipped.
     fn is_covered_by_sealed_days(&self, range: TimeRange) -> bool {
-        let (first, last) = (day_of(range.after.saturating_add(1)), day_of(range.until));
+        let first = day_of(range.after.saturating_add(1));
+        let last = day_of(range.until);
         let stored = self.days.stored.read();
         // A day without pages may have samples in memory.
         last.saturating_sub(first) < stored.len() as i64

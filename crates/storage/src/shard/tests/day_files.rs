@@ -72,7 +72,8 @@ fn series_and_their_sizes_are_listed_from_pages_and_day_files() {
         (found.len(), found.iter().map(|(_, bytes)| bytes).sum::<u64>())
     };
 
-    let (in_pages, in_files) = (node_with_unsealed_days(2, 300_000), node_with_day_files(2, 300_000));
+    let in_pages = node_with_unsealed_days(2, 300_000);
+    let in_files = node_with_day_files(2, 300_000);
     let file = in_files.kv.day_files().file_size(in_files.file_names().iter().min().unwrap()).unwrap();
     // A file also has an index. Pages count uncompressed, but must not count the second day.
     for (mut node, max_bytes) in [(in_pages, file * 3 / 2), (in_files, file)] {
@@ -124,7 +125,8 @@ fn power_cut_at_any_point_of_writing_a_day_file_loses_nothing() {
 #[test]
 fn a_replaced_file_stays_until_its_record_is_durable_and_its_readers_are_done() {
     let mut node = node_with_day_files(1, 3_600_000);
-    let (reader, request) = (node.shard.reader(), select_request(any_series(), TimeRange::ALL));
+    let reader = node.shard.reader();
+    let request = select_request(any_series(), TimeRange::ALL);
     let mut running = reader.select(&request).unwrap();
 
     node.delete("m0", TimeRange::ALL);
@@ -193,11 +195,10 @@ fn a_cold_query_reads_little_more_than_its_metric_and_is_charged_for_its_samples
         node
     };
 
-    let (node, own_bytes) = (store(0..20), store(7..8).shard.day_file_bytes());
-    let (before, mut request) = (
-        node.kv.day_files.read_bytes(),
-        select_request(vec![Matcher::equal("__name__", "m7")], TimeRange::ALL),
-    );
+    let node = store(0..20);
+    let own_bytes = store(7..8).shard.day_file_bytes();
+    let before = node.kv.day_files.read_bytes();
+    let mut request = select_request(vec![Matcher::equal("__name__", "m7")], TimeRange::ALL);
     assert_eq!(sample_counts(&node, &request).unwrap().values().sum::<usize>(), 30 * 1440);
     let read = node.kv.day_files.read_bytes() - before;
     assert!(
@@ -235,8 +236,8 @@ fn a_repeated_selector_finds_the_series_of_rewritten_files() {
 /// Transfers the state, stopping after `limit` pieces of day files. Returns the offsets of those
 /// pieces.
 fn transfer_snapshot(from: &Node, to: &Node, dir: &std::path::Path, limit: usize) -> Vec<u64> {
-    let (mut incoming, mut offsets) =
-        (IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap(), Vec::new());
+    let mut incoming = IncomingState::open(dir, Subject::Shard(ShardId(3))).unwrap();
+    let mut offsets = Vec::new();
     to.shard.stage_day_files(&mut incoming).unwrap();
     let exported =
         from.shard.export_snapshot(&incoming.staged_hashes().into_iter().collect(), &mut |piece| {
@@ -272,7 +273,9 @@ fn a_returning_replica_fetches_only_the_days_that_changed() {
 
 #[test]
 fn an_interrupted_transfer_continues_within_a_file() {
-    let (leader, new, dir) = (node_with_day_files(1, 6000), Node::new(), tempfile::tempdir().unwrap());
+    let leader = node_with_day_files(1, 6000);
+    let new = Node::new();
+    let dir = tempfile::tempdir().unwrap();
     assert_eq!(transfer_snapshot(&leader, &new, dir.path(), 1), [0]);
     assert_eq!(transfer_snapshot(&leader, &new, dir.path(), usize::MAX), [1 << 20]);
     assert_eq!(new.file_names().len(), 1);

@@ -11,7 +11,8 @@ use super::*;
 fn delta_batch(points: &[(i64, u32)]) -> ShardBatch {
     let mut out = ShardBatch { is_delta: true, ..build_batch(&[], None) };
     for (second, amount) in points {
-        let (timestamp, value) = (START + second * 1000, f64::from(*amount));
+        let timestamp = START + second * 1000;
+        let value = f64::from(*amount);
         out.samples.push(Sample { timestamp, value });
         out.starts.push(timestamp - 1000);
         out.series.push(ShardSeries::New { labels: series_labels(0), key: 0 });
@@ -49,7 +50,8 @@ fn worker_delta_batch(worker: u64, points: &[(i64, i64, u32)]) -> ShardBatch {
 
 fn stored_series(node: &Node, i: usize) -> SeriesData {
     let request = select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
-    let (reader, mut data) = (node.shard.reader(), SeriesData::default());
+    let reader = node.shard.reader();
+    let mut data = SeriesData::default();
     assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
     data
 }
@@ -57,7 +59,8 @@ fn stored_series(node: &Node, i: usize) -> SeriesData {
 /// Returns each stored total with its time in ms after `START`. Asserts that the floats and the
 /// histograms agree.
 fn stored_totals(node: &Node) -> Vec<(i64, f64)> {
-    let (floats, histograms) = (stored_series(node, 0), stored_series(node, 1));
+    let floats = stored_series(node, 0);
+    let histograms = stored_series(node, 1);
     assert_eq!(floats.timestamps, histograms.timestamps);
     for (row, histogram) in &histograms.histograms {
         let in_buckets: f64 = histogram.positive_buckets.iter().sum();
@@ -165,8 +168,8 @@ fn a_retry_is_recognised_across_versions() {
 fn delta_waits_for_the_in_flight_total_that_it_builds_on() {
     let mut node = Node::new();
     for second in [10, 30] {
-        let (first, next) =
-            (Arc::new(delta_batch(&[(second, 1)])), Arc::new(delta_batch(&[(second + 10, 1)])));
+        let first = Arc::new(delta_batch(&[(second, 1)]));
+        let next = Arc::new(delta_batch(&[(second + 10, 1)]));
         let plan = node.shard.plan(&[first, Arc::clone(&next)], node.now);
         let pipelined = node.shard.plan(std::slice::from_ref(&next), node.now);
         for verdict in [&plan.verdicts[1], &pipelined.verdicts[0]] {
@@ -202,7 +205,8 @@ proptest! {
         requests in prop::collection::vec((prop::collection::vec(0..90_i64, 1..6), 0..8_u8), 1..60),
     ) {
         let amount = |second: i64| (second * 7 % 11) as u32;
-        let (mut node, mut sent) = (Node::new(), BTreeMap::new());
+        let mut node = Node::new();
+        let mut sent = BTreeMap::new();
         for (number, (seconds, event)) in (0..).zip(requests) {
             // Time advances, so that both new and old deltas occur.
             let points: Vec<_> = seconds.iter().map(|s| s / 8 + number * 2 - s % 3 * 20).map(|s| (s, amount(s.abs()))).collect();
@@ -236,9 +240,11 @@ proptest! {
         };
 
         let workers: Vec<_> = workers.iter().map(points).collect();
-        let (mut node, mut sent) = (Node::new(), BTreeMap::new());
+        let mut node = Node::new();
+        let mut sent = BTreeMap::new();
         for (number, (worker, delay, length, event)) in requests.into_iter().enumerate() {
-            let (worker, first) = (worker % workers.len(), (number / 3).saturating_sub(delay * delay / 12));
+            let worker = worker % workers.len();
+            let first = (number / 3).saturating_sub(delay * delay / 12);
             let points = &workers[worker][first..first + length];
             prop_assert!(node.write(worker_delta_batch(worker as u64, points)).rejected.is_empty());
             sent.extend(points.iter().map(|(_, end, amount)| ((worker, *end), *amount)));

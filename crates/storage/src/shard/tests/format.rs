@@ -64,7 +64,8 @@ fn log_entries_match_the_format_examples() {
 
 #[test]
 fn state_records_match_the_format_examples() {
-    let (node, later) = (small_node(), node_with_extras());
+    let node = small_node();
+    let later = node_with_extras();
     let exemplar = later.kv.get(Family::State, &[&[0, 0, 0, 3, 6][..], &[0; 12]].concat()).unwrap().unwrap();
     let value = |kind: u8, rest: &[u8]| {
         let key = [&[0, 0, 0, 3, kind][..], rest].concat();

@@ -27,7 +27,8 @@ fn rejected_out_of_order(report: &ShardReport) -> u64 {
 /// Returns the seconds after `START` at which series `i` has samples or staleness markers.
 fn stored_seconds(node: &Node, i: usize) -> Vec<i64> {
     let request = select_request(vec![Matcher::equal("__name__", format!("m{i}"))], TimeRange::ALL);
-    let (reader, mut data) = (node.shard.reader(), SeriesData::default());
+    let reader = node.shard.reader();
+    let mut data = SeriesData::default();
     assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
     data.timestamps.iter().map(|timestamp| (timestamp - START) / 1000).collect()
 }
@@ -89,7 +90,8 @@ fn the_window_ends_at_the_newest_sample_of_the_tenant() {
 fn batch_that_depends_on_an_entry_in_flight_waits_for_it() {
     let (_store, mut node) = leader_with_window(Some(0));
     node.write(batch_at(0, 1, [0]));
-    let (first, other_sender) = (Arc::new(batch_at(0, 1, [10, 20])), Arc::new(batch_at(0, 2, [15])));
+    let first = Arc::new(batch_at(0, 1, [10, 20]));
+    let other_sender = Arc::new(batch_at(0, 2, [15]));
     let in_flight = node.shard.plan(&[Arc::clone(&first), Arc::clone(&other_sender)], node.now);
     assert!(must_wait(&in_flight.verdicts[1]));
     let retry = node.shard.plan(&[Arc::clone(&first)], node.now);

@@ -73,7 +73,8 @@ fn apply_hands_closed_tiles_to_the_sealer_thread_unless_it_lags() {
 
 #[test]
 fn a_short_range_reads_its_own_pages_and_not_the_whole_day() {
-    let (node, end) = (node_with_small_pages(), PAGES * ROWS);
+    let node = node_with_small_pages();
+    let end = PAGES * ROWS;
     assert_eq!(count_keys_read(&node, 0, end..=end), 0);
     assert_eq!(count_keys_read(&node, 0, end - 5..=end), 1);
     assert_eq!(count_keys_read(&node, 0, end - ROWS - 1..=end), 2);
@@ -87,7 +88,8 @@ fn a_short_range_reads_its_own_pages_and_not_the_whole_day() {
 #[test]
 fn lookup_of_resent_samples_starts_at_their_page() {
     let mut node = node_with_small_pages();
-    let (before, entries) = (node.kv.visited_keys(), node.log.len());
+    let before = node.kv.visited_keys();
+    let entries = node.log.len();
     write_row(&mut node, PAGES * ROWS - 5);
     assert_eq!(node.kv.visited_keys() - before, 1);
     let newer_first: Vec<_> = (0..SOURCE_SERIES)
@@ -100,7 +102,8 @@ fn lookup_of_resent_samples_starts_at_their_page() {
 
 #[test]
 fn pages_are_found_after_restart_compaction_and_out_of_order_samples() {
-    let (mut node, end) = (node_with_small_pages(), PAGES * ROWS);
+    let mut node = node_with_small_pages();
+    let end = PAGES * ROWS;
     node.crash_and_recover();
     assert_eq!(
         count_keys_read(&node, 0, end - 5..=end),
@@ -121,7 +124,8 @@ fn pages_are_found_after_restart_compaction_and_out_of_order_samples() {
 
 #[test]
 fn page_cache_holds_one_series_until_another_of_its_group_is_read() {
-    let (node, all_rows) = (node_with_small_pages(), 0..=PAGES * ROWS);
+    let node = node_with_small_pages();
+    let all_rows = 0..=PAGES * ROWS;
     let read = |series| count_keys_read(&node, series, all_rows.clone());
     assert_eq!([read(1), read(1)], [PAGES as u64, 0]);
     let single_series_bytes = node.shard.page_cache.memory_bytes();

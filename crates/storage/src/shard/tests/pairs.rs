@@ -50,7 +50,8 @@ impl Node {
 
     fn stored_samples(&self, name: &str) -> Vec<(i64, f64)> {
         let request = select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
-        let (reader, mut data) = (self.shard.reader(), SeriesData::default());
+        let reader = self.shard.reader();
+        let mut data = SeriesData::default();
         assert!(reader.select(&request).unwrap().next_series(&mut data).unwrap());
         data.timestamps.iter().map(|at| at - START).zip(data.values).collect()
     }
@@ -214,7 +215,8 @@ fn histograms_are_deduplicated() {
 
 #[test]
 fn first_name_wins_when_replicas_wait_for_each_other_in_two_shards() {
-    let (mut shard_of_a, mut shard_of_b) = (steady_pair(), Node::new());
+    let mut shard_of_a = steady_pair();
+    let mut shard_of_b = Node::new();
     assert!([7, 22, 37].into_iter().all(|at| shard_of_b.send_scrape("b", at, at)));
     assert!(!shard_of_a.send_scrape("b", 67, 67) && !shard_of_b.send_scrape("a", 67, 60));
     assert!(!shard_of_a.send_scrape("b", 77, 67) && shard_of_b.send_scrape("a", 77, 60));
@@ -246,7 +248,8 @@ fn a_series_that_only_the_standby_has_begins_with_its_second_sample() {
 /// later. The active replica dies at `death`.
 fn simulate_series_change(change: i64, death: i64) -> Node {
     let exposed = |at| if (change..change + 60).contains(&at) { "new" } else { "old" };
-    let (mut node, mut next) = (Node::new(), [("a", 0), ("b", 7)]);
+    let mut node = Node::new();
+    let mut next = [("a", 0), ("b", 7)];
     for now in 0..240 {
         for (replica, at) in
             next.iter_mut().filter(|(replica, at)| *at <= now && (*replica == "b" || now < death))
@@ -372,7 +375,8 @@ proptest! {
     ) {
         let mut node = Node::new();
         let mut queues = [VecDeque::new(), VecDeque::new()];
-        let (period, end) = (400, 400 * 7);
+        let period = 400;
+        let end = 400 * 7;
 
         for second in 0..end {
             let now = second * SECOND;

@@ -38,7 +38,8 @@ proptest! {
         ),
         max in 600usize..3000,
     ) {
-        let (mut whole, mut split) = (Node::new(), Node::new());
+        let mut whole = Node::new();
+        let mut split = Node::new();
         for (k, (series, is_scrape, by_ref)) in (0i64..).zip(scrapes) {
             let timestamp = START + k * 10_000;
             let mark = is_scrape.then_some(ScrapeMark { target: 7, timestamp });
@@ -51,7 +52,9 @@ proptest! {
             for (at, i) in (0u32..).zip(series.keys()).filter(|(_, i)| **i % 3 == 0) {
                 let labels = Labels::from_pairs([("id", format!("{k}-{i}"))]).unwrap();
                 request.exemplars.push((at, Exemplar { labels, value: k as f64, timestamp }));
-                let (family, help, unit) = (format!("f{i}"), format!("at {k}"), String::new());
+                let family = format!("f{i}");
+                let help = format!("at {k}");
+                let unit = String::new();
                 request.metadata.push(MetricMetadata { family, kind: MetricKind::Counter, help, unit });
             }
 
@@ -69,7 +72,8 @@ proptest! {
                 request
             };
 
-            let (a, b) = (with_known_refs(&mut whole, request.clone()), with_known_refs(&mut split, request));
+            let a = with_known_refs(&mut whole, request.clone());
+            let b = with_known_refs(&mut split, request);
             let expected = whole.write(a);
             let (report, largest) = write_in_pieces(&mut split, b, max);
             prop_assert!(largest <= max, "{largest} bytes of at most {max}");

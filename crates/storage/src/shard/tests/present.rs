@@ -56,7 +56,9 @@ fn inline_reads_give_up_if_they_would_block_or_take_long() {
     let count = |op, allowance| {
         let request = select_request(vec![Matcher::new("job", op, "a").unwrap()], TimeRange::ALL);
         let read = || {
-            let (mut series, mut data, mut count) = (reader.select(&request)?, SeriesData::default(), 0);
+            let mut series = reader.select(&request)?;
+            let mut data = SeriesData::default();
+            let mut count = 0;
             while series.next_series(&mut data)? {
                 count += data.timestamps.len();
             }
@@ -223,7 +225,8 @@ fn ended_series_of_an_idle_shard_leave_memory() {
         let mut node = Node::new();
         for k in 0..5i64 {
             node.now = START + 3_600_000 + k * 15_000;
-            let (now, value) = (node.now, if k == 4 { STALE_NAN_BITS } else { 7 });
+            let now = node.now;
+            let value = if k == 4 { STALE_NAN_BITS } else { 7 };
             node.write(build_batch(&(2000..4000).map(|i| (i, vec![(now, value)])).collect::<Vec<_>>(), None));
         }
         let original = node.read(any_series(), TimeRange::ALL);

@@ -9,8 +9,9 @@ fn write_floats(node: &mut Node, name: &str, samples: &[(i64, f64)]) {
 
 fn stored_values(source: &dyn SeriesSource, name: &str) -> Vec<f64> {
     let request = select_request(vec![Matcher::equal("__name__", name)], TimeRange::ALL);
-    let (mut series, mut data, mut values) =
-        (source.select(&request).unwrap(), SeriesData::default(), Vec::new());
+    let mut series = source.select(&request).unwrap();
+    let mut data = SeriesData::default();
+    let mut values = Vec::new();
     while series.next_series(&mut data).unwrap() {
         values.extend(&data.values);
     }

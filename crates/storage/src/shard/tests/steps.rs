@@ -151,13 +151,15 @@ fn check_reads(node: &Node, expected: &Model) {
 /// Checks that a projection returns the newest sample of each `expected` series, and that the
 /// digest matches their labels.
 fn check_projection_and_digest(node: &Node, range: TimeRange, expected: &BTreeMap<Labels, Vec<(i64, u64)>>) {
-    let (reader, request) = (node.shard.reader(), select_request(any_series(), range));
+    let reader = node.shard.reader();
+    let request = select_request(any_series(), range);
     let projection =
         model::seam::Projection { labels: Some(["instance".to_owned()].into()), newest: true, windows: None };
     let instance = |labels: &Labels| labels.get("instance").map(str::to_owned);
 
     let mut series = reader.select_projected(&request, &projection).unwrap();
-    let (mut found, mut data) = (Vec::new(), SeriesData::default());
+    let mut found = Vec::new();
+    let mut data = SeriesData::default();
     while series.next_series(&mut data).unwrap() {
         let Some(last) = data.timestamps.len().checked_sub(1) else { continue };
         let histogram = data.histograms.last().filter(|(row, _)| *row as usize == last);
@@ -613,7 +615,8 @@ fn shard_recovers_from_a_clock_that_was_ahead() {
 
 #[test]
 fn page_cache_serves_any_range_across_flushes_and_compactions() {
-    let (mut node, mut expected) = (Node::new(), Model::default());
+    let mut node = Node::new();
+    let mut expected = Model::default();
     let time = |step: i64| START + step * 1000;
     for round in 0..14 {
         // Each round also adds an out-of-order sample to a range that was read before.

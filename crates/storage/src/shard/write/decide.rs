@@ -74,7 +74,8 @@ impl Shard {
     pub fn plan_retire(&self, limit: usize, now_ms: i64) -> Vec<u8> {
         let mut planner = self.planner.lock();
         let head = &self.state.read().head;
-        let (window, clock) = (self.config.late_window_ms, head.clock_after_entry(now_ms));
+        let window = self.config.late_window_ms;
+        let clock = head.clock_after_entry(now_ms);
         let is_complete = |day: i64| head.is_day_complete(day, window, clock);
 
         let oldest_days = head

@@ -28,7 +28,8 @@ pub(super) struct ReplicaPart<'b> {
 /// them.
 pub(super) fn parts_by_pair(batch: &ShardBatch) -> Vec<Vec<ReplicaPart<'_>>> {
     let mut pairs: Vec<Vec<ReplicaPart<'_>>> = Vec::new();
-    let (mut positions, mut end) = (HashMap::new(), 0);
+    let mut positions = HashMap::new();
+    let mut end = 0;
     for run in batch.replicas.chunk_by(|a, b| a == b) {
         let entries = end..end + run.len();
         end = entries.end;
@@ -152,7 +153,8 @@ impl<'b> PairBatch<'b> {
     /// Returns the samples of one replica's part. Those outside the accepted time range are
     /// skipped, so that the planner rejects them.
     pub(super) fn replica_samples(&self, part: &ReplicaPart<'b>) -> Vec<ReplicaSample<'b>> {
-        let (replica, hash) = (part.replica, part.hash);
+        let replica = part.replica;
+        let hash = part.hash;
         let mut samples = Vec::with_capacity(part.entries.len());
         for entry in &part.entries {
             let Some(&Some(series)) = self.series_positions.get(*entry) else { continue };

@@ -77,7 +77,8 @@ mod tests {
 
     #[test]
     fn second_samples_are_not_taken_for_first_ones_at_capacity() {
-        let (mut first_samples, now) = (FirstSamples::default(), 1 << 40);
+        let mut first_samples = FirstSamples::default();
+        let now = 1 << 40;
         let mut count = |timestamp, now| {
             (0..3 * GENERATION_SIZE)
                 .filter(|series| first_samples.is_first_sample(series, timestamp, now))

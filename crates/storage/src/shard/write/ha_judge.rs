@@ -127,7 +127,8 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         scrapes: &mut ScrapeOutcomes<'_, 'b>,
         lookup: &mut SampleLookup<'_>,
     ) -> Result<(), MustWait> {
-        let (head, timestamp) = (self.work.head, sample.timestamp);
+        let head = self.work.head;
+        let timestamp = sample.timestamp;
         let is_active = self.pair.is_active(&sample.replica.name);
         if self.starts_series_too_early(sample) {
             self.batch.drop_sample(sample);
@@ -183,7 +184,8 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
         scrapes: &mut ScrapeOutcomes<'_, 'b>,
     ) -> Result<(), MustWait> {
         let series = &self.batch.series[sample.series].series;
-        let (is_abandoned, can_skip) = (series.is_abandoned(), series.can_skip(sample.timestamp));
+        let is_abandoned = series.is_abandoned();
+        let can_skip = series.can_skip(sample.timestamp);
         let is_disputed = sample.value.is_staleness_marker() && series.is_scraped_at(sample.timestamp);
         // The active replica has moved on without this series.
         let is_left_behind = sample.timestamp + FAILOVER_MS <= self.pair.watermark;
@@ -243,7 +245,8 @@ impl<'a, 'b> PairDeduplicator<'a, 'b> {
 
     fn defer_marker(&mut self, sample: &ReplicaSample<'b>, due_ms: i64, timestamp: i64) {
         let listed = &self.batch.series[sample.series];
-        let (entry, newest) = (listed.entry, listed.series.newest);
+        let entry = listed.entry;
+        let newest = listed.series.newest;
         let marker = DeferredMarker { due_ms, timestamp, reference: 0, newest, replica: sample.hash };
         self.batch.deferred_markers.push((&sample.replica.pair, entry, marker));
     }

@@ -53,7 +53,8 @@ impl SeriesState {
     /// Rebuilds the state of a series that predates this leader from its stored samples. `newest`
     /// is the timestamp of its newest sample.
     fn load(slot_id: SlotId, newest: i64, head: &Head, lookup: &mut SampleLookup<'_>) -> Self {
-        let (mut spacings, mut later) = ([0; 3], newest);
+        let mut spacings = [0; 3];
+        let mut later = newest;
         for spacing in &mut spacings {
             let Some(earlier) = lookup.newest_in_order(slot_id, later - MAX_INTERVAL_MS..=later - 1) else {
                 break;
@@ -122,8 +123,9 @@ impl<'b> PairSeries<'b> {
         head: &Head,
         lookup: &mut SampleLookup<'_>,
     ) -> Self {
-        let (slot_id, newest_applied, newest) =
-            (order.slot_id, order.newest_applied.min(order.newest), order.newest);
+        let slot_id = order.slot_id;
+        let newest_applied = order.newest_applied.min(order.newest);
+        let newest = order.newest;
         if let Some(slot_id) = slot_id.filter(|_| !state.is_loaded && newest_applied != NEVER) {
             state = SeriesState::load(slot_id, newest_applied, head, lookup);
         }
@@ -339,7 +341,8 @@ impl<'b> PairSeries<'b> {
         lookup: &mut SampleLookup<'_>,
     ) -> bool {
         let distance = self.state.min_distance();
-        let (from, mut until) = (timestamp - 2 * distance + 1, timestamp + 2 * distance - 1);
+        let from = timestamp - 2 * distance + 1;
+        let mut until = timestamp + 2 * distance - 1;
         let covers = |other_time: i64, other: SampleValue<'_>| {
             let (earlier, later) = if other_time < timestamp { (other, value) } else { (value, other) };
             (timestamp - other_time).abs() < distance

@@ -163,7 +163,8 @@ impl<'a> SampleLookup<'a> {
         (source, slot): (u32, u32),
         range: RangeInclusive<i64>,
     ) -> bool {
-        let (first, last) = (*range.start(), *range.end());
+        let first = *range.start();
+        let last = *range.end();
         let out_of_order = self.head.sources[source].late.as_deref();
         let unflushed = self.unflushed.entry(source).or_insert_with(|| {
             let samples = out_of_order.into_iter().flat_map(|out_of_order| out_of_order.samples());

@@ -56,7 +56,8 @@ impl Planner {
         let (oldest, newest) = order.accepted_times.clone().into_inner();
         self.check_can_decide(work, batch, &resolved, &order, lookup).map_err(ShardWriteError::Failed)?;
 
-        let (refs, slots) = (vec![None; batch.series.len()], vec![None; batch.series.len()]);
+        let refs = vec![None; batch.series.len()];
+        let slots = vec![None; batch.series.len()];
         let report = ShardReport { incarnation: self.incarnation, refs, ..ShardReport::default() };
         let mark = batch.scrape.filter(|m| head.targets.is_newest_scrape(m.target, m.timestamp, work.now_ms));
         let mark = mark.map(|m| ScrapeMarkRecord {
@@ -176,7 +177,8 @@ impl Planner {
         let mut histogram_order = float_order;
 
         for (number, sample) in (floats.start..).zip(samples) {
-            let (timestamp, bits) = (sample.timestamp, sample.value.to_bits());
+            let timestamp = sample.timestamp;
+            let bits = sample.value.to_bits();
             let verdict =
                 plan.order.admit_sample(work, &mut float_order, timestamp, SampleValue::Float(bits), lookup);
             if !matches!(verdict, Ok(true)) {

@@ -141,7 +141,8 @@ impl Planner {
 /// its deltas are at its first position.
 fn deltas_by_series(batch: &ShardBatch, resolved: &[Resolved]) -> Vec<Vec<Delta>> {
     let mut by_series = vec![Vec::new(); resolved.len()];
-    let (mut first_positions, mut from) = (BTreeMap::new(), (0, 0));
+    let mut first_positions = BTreeMap::new();
+    let mut from = (0, 0);
     for (position, ((series, resolved), end)) in
         batch.series.iter().zip(resolved).zip(&batch.ends).enumerate()
     {

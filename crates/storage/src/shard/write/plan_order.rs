@@ -42,7 +42,8 @@ impl PlannedTimes {
     }
 
     pub(in crate::shard) fn set(&mut self, (source, slot): SlotId, timestamp: i64) {
-        let (slots, slot) = (self.0.entry(source).or_default(), slot as usize);
+        let slots = self.0.entry(source).or_default();
+        let slot = slot as usize;
         if slots.len() <= slot {
             slots.resize(slot + 1, NEVER);
         }

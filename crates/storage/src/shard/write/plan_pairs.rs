@@ -95,7 +95,8 @@ impl Pairs {
     }
 
     fn set_series_state(&mut self, (source, slot): SlotId, state: SeriesState) {
-        let (source, slot) = (source as usize, slot as usize);
+        let source = source as usize;
+        let slot = slot as usize;
         if self.series.len() <= source {
             self.series.resize_with(source + 1, Vec::new);
         }
@@ -123,7 +124,8 @@ impl Planner {
             self.resolve_series(work.head, batch, tenant, work.head.find_tenant(tenant.as_str()))?;
         let order = BatchOrder::new(work, batch, tenant);
         let mut dedup = PairBatch::new(batch, resolved, order, |position, resolved, key| {
-            let (slot_id, is_applied) = (resolved.slot_id(), matches!(resolved, Resolved::Known { .. }));
+            let slot_id = resolved.slot_id();
+            let is_applied = matches!(resolved, Resolved::Known { .. });
             let state = slot_id.map(|slot_id| self.pairs.series_state(slot_id)).unwrap_or_default();
             PairSeries::new(
                 (key, state),
@@ -178,7 +180,8 @@ impl Planner {
         preceding: &ShardBatch,
         lookup: &mut SampleLookup<'_>,
     ) -> Option<PendingBatch> {
-        let (head, tenant) = (work.head, preceding.tenant.as_ref()?);
+        let head = work.head;
+        let tenant = preceding.tenant.as_ref()?;
         let mut due_markers = Vec::new();
         for replica in preceding.replicas.chunk_by(|a, b| a == b).filter_map(|run| run[0].as_ref()) {
             let Some((_, pair)) = self.pairs.pairs.get_mut(&(tenant.clone(), replica.pair.clone())) else {

@@ -129,9 +129,11 @@ impl Resolved {
 impl Planner {
     /// Resets the planner for a new `incarnation`.
     pub(in crate::shard) fn begin_term(&mut self, incarnation: u64) {
-        let (next_ref, next_source) = (self.next_ref, self.next_source);
+        let next_ref = self.next_ref;
+        let next_source = self.next_source;
         // Keep fences and retirements, whose entries may still be in flight.
-        let (fences, retiring) = (std::mem::take(&mut self.fences), std::mem::take(&mut self.retiring));
+        let fences = std::mem::take(&mut self.fences);
+        let retiring = std::mem::take(&mut self.retiring);
         let mut pairs = std::mem::take(&mut self.pairs);
         pairs.clear_series_states();
         *self = Self { incarnation, next_ref, next_source, fences, retiring, pairs, ..Self::default() };
@@ -281,7 +283,8 @@ impl Planner {
         tenant_number: Option<u32>,
     ) -> Result<Vec<Resolved>, ShardWriteError> {
         let mut resolved = Vec::with_capacity(batch.series.len());
-        let (mut checksum, mut any_known) = (0, false);
+        let mut checksum = 0;
+        let mut any_known = false;
         for series in &batch.series {
             resolved.push(match series {
                 ShardSeries::Known(reference) => {

@@ -179,7 +179,8 @@ impl AllRegions {
     }
 
     pub(super) async fn list_silences(&self) -> Result<Value, RequestRejection> {
-        let (filter, mut by_id) = (self.filter_matchers()?, BTreeMap::<String, Responses<'_>>::new());
+        let filter = self.filter_matchers()?;
+        let mut by_id = BTreeMap::<String, Responses<'_>>::new();
         let lists = self.send_to_regions(Method::GET, |source| {
             Some(self.request_for(source, "/api/v2/silences", &["filter"]))
         });

@@ -138,10 +138,15 @@ proptest! {
         elections in prop::collection::vec(0..1200_i64, 0..3),
     ) {
         let mut node = Node::new();
-        let (mut outboxes, mut is_live) = ([Vec::new(), Vec::new()], [false; 2]);
-        let (mut queue, mut request) = (VecDeque::new(), Vec::new());
-        let (period, end) = (300, 300 * 5);
-        let (mut held_seconds, mut requests, mut is_relay_known) = (0, 0, false);
+        let mut outboxes = [Vec::new(), Vec::new()];
+        let mut is_live = [false; 2];
+        let mut queue = VecDeque::new();
+        let mut request = Vec::new();
+        let period = 300;
+        let end = 300 * 5;
+        let mut held_seconds = 0;
+        let mut requests = 0;
+        let mut is_relay_known = false;
 
         for second in 0..end {
             let now = second * SECOND;
@@ -189,7 +194,8 @@ proptest! {
         // Until the relay is detected, requests also wait for a replica that is really down.
         prop_assert!(held_seconds <= 11 * (1 + faults.len() + elections.len()), "held for {held_seconds} s");
 
-        let (interval, stored) = (interval * SECOND, node.stored_samples("x_total"));
+        let interval = interval * SECOND;
+        let stored = node.stored_samples("x_total");
         for (at, _) in stored.iter().filter(|(_, value)| value.is_nan()) {
             // A new leader has no record yet that another replica still scrapes the series.
             let is_after_election = elections.iter().any(|second| (second * SECOND - at).abs() <= interval + 25 * SECOND);
