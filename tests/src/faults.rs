@@ -14,15 +14,15 @@ mod alerting;
 mod clocks;
 mod deletions;
 mod disks;
-pub mod folders;
-mod giants;
 mod kinds;
 mod limits;
 mod links;
 mod overload;
+mod oversized;
 mod packets;
 mod quorum;
 mod rollout;
+pub mod stale_directory;
 
 use std::time::Duration;
 
@@ -118,7 +118,7 @@ pub(crate) fn inject(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::ReadsFail => disks::fail_reads(s, leader),
         Fault::RenamesFail => disks::fail_renames(s, other),
         Fault::ReadOnlyDisk => disks::make_disk_read_only(s, leader),
-        Fault::OldFolder => folders::roll_back_data_dir(s, leader, other),
+        Fault::OldFolder => stale_directory::roll_back_data_dir(s, leader, other),
         Fault::SlowFsync => {
             let traced = SyscallInjector::inject(s.cluster.node(leader)?.pid(), SLOW_FSYNC)?;
             wait_for_injections(s, &traced, 3)?;
@@ -136,8 +136,8 @@ pub(crate) fn inject(s: &mut Scenario, fault: Fault) -> Result<u64> {
         Fault::SlowClients => overload::run_slow_clients(s),
         Fault::IdleClients => overload::run_idle_clients(s),
         Fault::Reconnects => overload::run_reconnect_storm(s),
-        Fault::GiantScrape => giants::scrape_giant_target(s, other),
-        Fault::GiantWrites => giants::send_giant_writes(s),
+        Fault::GiantScrape => oversized::scrape_giant_target(s, other),
+        Fault::GiantWrites => oversized::send_giant_writes(s),
         Fault::MassDelete => deletions::delete_many_series(s),
         Fault::StarvedLeader => starve_node(s, leader),
         Fault::CpuQuota => limits::throttle_cpu(s, leader),

@@ -1,9 +1,9 @@
 //! The harness of the scenario tests. It runs real processes of the binary, sends them input, and
 //! checks that acknowledged data survives.
 //!
-//! - Processes: `node` starts and stops one node, `three` a plain cluster of three, and `cluster` a
+//! - Processes: `node` starts and stops one node, `three_nodes` a plain cluster of three, and `cluster` a
 //!   cluster behind the fault-injecting `proxy`. `peer` starts third-party binaries.
-//! - Mocks: `receivers` records notifications, `stubs` serves scrape targets, `pods` is a
+//! - Mocks: `receivers` records notifications, `scrape_targets` serves scrape targets, `pods` is a
 //!   Kubernetes API server that lists them, and `sink` is a remote write endpoint.
 //! - Workloads: `oracle` writes samples and reads them back (`native` builds the histograms among
 //!   them), `load` does so continuously, and `history` checks the reads. `alerts` defines alerts
@@ -11,7 +11,7 @@
 //! - Faults: `faults` injects faults into a cluster, and `scenario` drives a whole run and verifies
 //!   it. They use `power` (power cuts), `clock` (wrong wall clocks), `packets` (packet loss),
 //!   `limits` (memory and CPU limits) and `trace` (failing system calls).
-//! - PromQL: `promqltest` runs test scripts, `spread` evaluates queries by parts, `random_query`
+//! - PromQL: `promqltest` runs test scripts, `simulated_cluster` evaluates queries by parts, `random_query`
 //!   generates queries and series, and `naive` is a slow reference evaluator.
 //! - Protocols: `remote_write` encodes and sends requests of both versions, and `wire` encodes
 //!   bodies as third-party clients do.
@@ -42,10 +42,10 @@ pub mod random_query;
 pub mod receivers;
 pub mod remote_write;
 pub mod scenario;
+pub mod scrape_targets;
+pub mod simulated_cluster;
 pub mod sink;
-pub mod spread;
-pub mod stubs;
-pub mod three;
+pub mod three_nodes;
 pub mod tls;
 pub mod trace;
 pub mod wire;

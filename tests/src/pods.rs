@@ -20,7 +20,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub struct RecordedRequest {
     /// The arrival time in Unix milliseconds.
     pub at_ms: i64,
-    /// The process that sent the request, see [`crate::stubs::PID_HEADER_CONFIG`].
+    /// The process that sent the request, see [`crate::scrape_targets::PID_HEADER_CONFIG`].
     pub process: u32,
 }
 

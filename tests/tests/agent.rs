@@ -17,8 +17,8 @@ use tests::peer::{debian_prometheus, start_prometheus};
 use tests::power::{self, Disk};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::remote_write::{Series, Version, encode_v1, send};
+use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
-use tests::stubs::{METRIC, Stubs};
 use tests::tier;
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -9,7 +9,7 @@ use tests::cluster::{self, CLUSTER_TIMEOUT, run_cluster_command};
 use tests::node::Node;
 use tests::receivers::Receivers;
 use tests::remote_write::{Series, Version, encode_v1, send};
-use tests::three;
+use tests::three_nodes;
 
 /// Starts three nodes. Each has a separate configuration directory with `files` and its entry of
 /// `configs` as `prometheus.yml`.
@@ -24,7 +24,7 @@ fn start_with_configs(root: &Path, files: &[(&str, &str)], configs: [&str; 3]) -
         }
 
         let flag = format!("--config.file={}", dir.join("prometheus.yml").display());
-        let (node, address) = three::spawn(root, name, join.as_deref(), &[&flag])?;
+        let (node, address) = three_nodes::spawn(root, name, join.as_deref(), &[&flag])?;
         nodes.push(node);
         join.get_or_insert(address);
     }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tests::node::Node;
 use tests::peer;
 use tests::receivers::{Receivers, threshold_rules};
-use tests::three;
+use tests::three_nodes;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -435,7 +435,7 @@ fn karma_works_through_a_node_without_the_lease() -> Result<()> {
     let alertmanager = "route: {receiver: z, group_by: [alertname]}\nreceivers: [{name: z}, {name: a}]";
     write_config_files(directory.path(), NO_RULES, alertmanager)?;
     let config = format!("--config.file={}", directory.path().join("prometheus.yml").display());
-    let (nodes, _) = three::start(directory.path(), &[&config])?;
+    let (nodes, _) = three_nodes::start(directory.path(), &[&config])?;
     let node =
         &nodes[(wait_until("a node holds the lease", || find_lease_holder(&nodes))? + 1) % nodes.len()];
 
@@ -526,7 +526,7 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
     let dir = tempfile::tempdir()?;
     write_config_files(dir.path(), NO_RULES, &two_webhooks_config(&receivers.address))?;
     let config = format!("--config.file={}", dir.path().join("prometheus.yml").display());
-    let (mut nodes, address) = three::start(dir.path(), &[&config])?;
+    let (mut nodes, address) = three_nodes::start(dir.path(), &[&config])?;
 
     let mut names = vec!["a", "b", "c"];
     for round in 0..3 {
@@ -548,7 +548,7 @@ fn notifications_survive_killing_the_lease_holder_during_alert_bursts() -> Resul
         let silences = nodes[1].get("/api/v2/silences")?;
         ensure!(silences.0 == 200, "{silences:?}");
 
-        let (mut restarted, _) = three::spawn(dir.path(), name, Some(&address), &[&config])?;
+        let (mut restarted, _) = three_nodes::spawn(dir.path(), name, Some(&address), &[&config])?;
         restarted.wait_until_ready()?;
         names.push(name);
         nodes.push(restarted);

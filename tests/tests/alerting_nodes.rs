@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tests::node::Node;
 use tests::receivers::{ReceiverBehavior, Receivers};
-use tests::three;
+use tests::three_nodes;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of rule groups, each with one alert. It is large enough that every node evaluates
@@ -83,7 +83,7 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
     let receivers = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_config_files(dir.path(), &receivers.address)?;
-    let (mut nodes, address) = three::start(dir.path(), &[&config])?;
+    let (mut nodes, address) = three_nodes::start(dir.path(), &[&config])?;
 
     // As in Prometheus, a new group lists its alerts two evaluations before it stores them. Only
     // stored state survives a node failure.
@@ -121,10 +121,10 @@ fn each_alert_fires_on_time_and_is_notified_once_despite_node_failures() -> Resu
         node.kill()?;
     }
     drop(address);
-    let (first, address) = three::spawn(dir.path(), killed, None, &[&config])?;
+    let (first, address) = three_nodes::spawn(dir.path(), killed, None, &[&config])?;
     nodes.push(first);
     for name in names {
-        nodes.push(three::spawn(dir.path(), name, Some(&address), &[&config])?.0);
+        nodes.push(three_nodes::spawn(dir.path(), name, Some(&address), &[&config])?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
@@ -294,10 +294,10 @@ fn check_quorum_loss(holder_survives: bool) -> Result<()> {
     // Alerts are valid for 4 s, far less than it takes the built-in alert to fire.
     let flags = [config.as_str(), "--rules.alert.resend-delay=1s", "--cluster.shards=2"];
 
-    let (first, address) = three::spawn(dir.path(), "a", None, &flags)?;
+    let (first, address) = three_nodes::spawn(dir.path(), "a", None, &flags)?;
     let mut nodes = vec![("a", first, address.clone())];
     for name in ["b", "c"] {
-        let (node, address) = three::spawn(dir.path(), name, Some(&address), &flags)?;
+        let (node, address) = three_nodes::spawn(dir.path(), name, Some(&address), &flags)?;
         nodes.push((name, node, address));
     }
     nodes.iter_mut().try_for_each(|(_, node, _)| node.wait_until_ready())?;
@@ -331,7 +331,7 @@ fn check_quorum_loss(holder_survives: bool) -> Result<()> {
         Ok((externally_accepted_alerts(&receivers, before).len() == GROUPS + 1).then_some(()))
     })?;
 
-    let restart = |name: &&str| Ok(three::spawn(dir.path(), name, Some(&address), &flags)?.0);
+    let restart = |name: &&str| Ok(three_nodes::spawn(dir.path(), name, Some(&address), &flags)?.0);
     let _others = killed.iter().map(restart).collect::<Result<Vec<Node>>>()?;
     survivor.eventually(TIMEOUT, "the built-in alert is resolved", |_| {
         Ok(notification_keys(&receivers, "resolved").remove(QUORUM_LOST))
@@ -380,7 +380,7 @@ fn oversized_and_rejected_alerts_do_not_block_others() -> Result<()> {
     let rules = format!("groups:\n{}", (0..GROUPS).map(group).collect::<String>());
     let config = write_config_with_external_alertmanager(dir.path(), &receivers.address, &rules)?;
     let flags = [config.as_str(), "--web.external-url=isobar.example", "--cluster.shards=2"];
-    let (mut nodes, _) = three::start(dir.path(), &flags)?;
+    let (mut nodes, _) = three_nodes::start(dir.path(), &flags)?;
 
     nodes[0].eventually(TIMEOUT, "all other alerts arrive", |_| {
         let accepted_externally =
@@ -412,9 +412,9 @@ fn a_node_that_restarts_alone_reports_the_lost_quorum() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let config = write_config_with_external_alertmanager(dir.path(), &receivers.address, "groups: []")?;
     let flags = [config.as_str(), "--cluster.shards=1"];
-    three::start(dir.path(), &flags)?.0.into_iter().try_for_each(Node::kill)?;
+    three_nodes::start(dir.path(), &flags)?.0.into_iter().try_for_each(Node::kill)?;
 
-    let (mut node, _) = three::spawn(dir.path(), "a", None, &flags)?;
+    let (mut node, _) = three_nodes::spawn(dir.path(), "a", None, &flags)?;
     // The node first waits a minute for the other nodes to start.
     let page =
         node.eventually(2 * TIMEOUT, "the built-in alert", |_| Ok(receivers.find_body("/team", |_| true)))?;

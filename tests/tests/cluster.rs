@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command, shard_leaders};
 use tests::oracle::Writer;
-use tests::three;
+use tests::three_nodes;
 
 const FLAGS: &[&str] = &["--cluster.shards=3", "--web.enable-admin-api"];
 
@@ -44,7 +44,7 @@ fn send_rounds(writer: &mut Writer, address: &str, count: usize) -> Result<Durat
 #[test]
 fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, _) = three::start(dir.path(), FLAGS)?;
+    let (mut nodes, _) = three_nodes::start(dir.path(), FLAGS)?;
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 60)).collect();
     for (writer, node) in writers.iter_mut().zip(&nodes) {
         send_rounds(writer, &node.address, 5)?;
@@ -115,7 +115,7 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("a member's address")?
         .to_owned();
-    let (mut restarted, _) = three::spawn(dir.path(), name, Some(&peer), FLAGS)?;
+    let (mut restarted, _) = three_nodes::spawn(dir.path(), name, Some(&peer), FLAGS)?;
     restarted.wait_until_ready()?;
     nodes[0].eventually(CLUSTER_TIMEOUT, "the cluster is healthy again", poll_healthy)?;
     restarted.eventually(CLUSTER_TIMEOUT, "the restarted node sees a healthy cluster", |node| {
@@ -144,7 +144,7 @@ fn killing_a_leader_under_load_loses_and_duplicates_no_sample() -> Result<()> {
 #[test]
 fn one_node_of_three_reports_that_it_waits_for_the_others() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut node, _) = three::spawn(dir.path(), "a", None, FLAGS)?;
+    let (mut node, _) = three_nodes::spawn(dir.path(), "a", None, FLAGS)?;
     node.wait_for_http()?;
     node.eventually(CLUSTER_TIMEOUT, "the status reports the missing nodes", |node| {
         let status = fetch_status(node)?;

@@ -12,7 +12,7 @@ use model::{Histogram, MetricKind};
 use serde_json::Value;
 use tests::node::Node;
 use tests::remote_write::{Series, Version, encode_v2, send};
-use tests::three;
+use tests::three_nodes;
 use tests::wire::encode_read_request;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -25,7 +25,7 @@ fn start_cluster(dir: &Path) -> Result<Vec<Node>> {
         "--cluster.shards=4",
         "--enable-feature=use-start-timestamps,promql-experimental-functions",
     ];
-    Ok(three::start(dir, &flags)?.0)
+    Ok(three_nodes::start(dir, &flags)?.0)
 }
 
 fn exponential_histogram(step: u32) -> Histogram {

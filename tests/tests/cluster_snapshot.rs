@@ -14,7 +14,7 @@ use tests::node::Node;
 use tests::oracle::Writer;
 use tests::power::{Disk, missing_prerequisite};
 use tests::remote_write::{Series, Version, encode_v2, send};
-use tests::{three, tier};
+use tests::{three_nodes, tier};
 
 const SHARDS: &str = "--cluster.shards=4";
 const ADMIN: &str = "--web.enable-admin-api";
@@ -48,7 +48,7 @@ fn check_snapshot_restore(factor: usize) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let factor_flag = format!("--cluster.replication-factor={factor}");
     let flags = [SHARDS, ADMIN, &*factor_flag];
-    let (mut nodes, address) = three::start(dir.path(), &flags)?;
+    let (mut nodes, address) = three_nodes::start(dir.path(), &flags)?;
     let mut writers: Vec<Writer> = (1..4).map(|id| Writer::new(id, 40)).collect();
     for (writer, node) in writers.iter_mut().zip(&nodes) {
         for _ in 0..150 {
@@ -217,10 +217,10 @@ fn power_cut_in_the_middle_of_a_snapshot_leaves_none() -> Result<()> {
     ];
 
     let other_nodes_dir = dir.path();
-    let (first, address) = three::spawn(&disk.mount_point(), "a", None, &flags)?;
+    let (first, address) = three_nodes::spawn(&disk.mount_point(), "a", None, &flags)?;
     let mut nodes = vec![first];
     for name in ["b", "c"] {
-        nodes.push(three::spawn(other_nodes_dir, name, Some(&address), &flags)?.0);
+        nodes.push(three_nodes::spawn(other_nodes_dir, name, Some(&address), &flags)?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;
@@ -281,7 +281,7 @@ fn power_cut_in_the_middle_of_a_snapshot_leaves_none() -> Result<()> {
         .and_then(|member| member["address"].as_str())
         .context("an address")?
         .to_owned();
-    let (mut restarted, _) = three::spawn(&disk.mount_point(), "a", Some(&peer), &flags)?;
+    let (mut restarted, _) = three_nodes::spawn(&disk.mount_point(), "a", Some(&peer), &flags)?;
     restarted.wait_until_ready()?;
     ensure!(
         snapshot_names(&data).is_empty(),

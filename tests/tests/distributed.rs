@@ -13,7 +13,7 @@ use model::seam::fake::MemorySource;
 use model::{Labels, StepGrid, TenantId};
 use promql::{ParseOptions, parse};
 use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
-use tests::spread::{SimulatedCluster, check_same_outcome, check_same_values, evaluate_locally};
+use tests::simulated_cluster::{SimulatedCluster, check_same_outcome, check_same_values, evaluate_locally};
 
 fn eval_context(end_ms: i64, is_instant: bool, features: Features) -> EvalContext {
     EvalContext {

@@ -8,7 +8,7 @@ use serde_json::Value;
 use tests::cluster::CLUSTER_TIMEOUT;
 use tests::node::Node;
 use tests::oracle::Writer;
-use tests::three;
+use tests::three_nodes;
 
 const SERIES: u64 = 100;
 const ROUNDS: usize = 30;
@@ -29,7 +29,7 @@ fn query_with_stats(node: &Node, writer: &Writer, expression: &str) -> Result<Va
 #[test]
 fn parts_of_a_query_run_where_the_series_are() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, address) = three::start(dir.path(), FLAGS)?;
+    let (mut nodes, address) = three_nodes::start(dir.path(), FLAGS)?;
     let status = nodes[0].get_api_data("/api/v1/cluster/status")?;
     for shard in status["shards"].as_array().context("shards")? {
         ensure!(
@@ -87,7 +87,7 @@ fn parts_of_a_query_run_where_the_series_are() -> Result<()> {
     ensure!(code == 503 && body.contains("shard"), "{code} {body}");
 
     // Queries succeed again after the node restarts at another address.
-    let (restarted, _) = three::spawn(dir.path(), "c", Some(&address), FLAGS)?;
+    let (restarted, _) = three_nodes::spawn(dir.path(), "c", Some(&address), FLAGS)?;
     nodes.push(restarted);
     nodes[2].wait_until_ready()?;
     nodes[0].eventually(CLUSTER_TIMEOUT, "all shards respond again", |node| {

@@ -10,7 +10,7 @@ use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, shard_leaders}
 use tests::node::Node;
 use tests::power::{Disk, missing_prerequisite};
 use tests::remote_write::{Series, encode_v2};
-use tests::{three, tier};
+use tests::{three_nodes, tier};
 
 /// The number of series per request. Each has `LABEL_BYTES` bytes of labels, so that the WALs grow
 /// fast.
@@ -47,10 +47,10 @@ fn timed_a_quorum_with_full_wals_rejects_writes_immediately_and_resumes() -> Res
     let disks = [Disk::new(400)?, Disk::new(400)?, Disk::new(400)?];
     let names = ["north", "east", "west"];
     let flags = ["--cluster.shards=1", "--storage.min-free=4MiB"];
-    let (first, address) = three::spawn(&disks[0].mount_point(), names[0], None, &flags)?;
+    let (first, address) = three_nodes::spawn(&disks[0].mount_point(), names[0], None, &flags)?;
     let mut nodes = vec![first];
     for i in [1, 2] {
-        nodes.push(three::spawn(&disks[i].mount_point(), names[i], Some(&address), &flags)?.0);
+        nodes.push(three_nodes::spawn(&disks[i].mount_point(), names[i], Some(&address), &flags)?.0);
     }
     for node in &mut nodes {
         node.wait_until_ready()?;

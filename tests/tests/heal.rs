@@ -7,7 +7,7 @@ use model::seam::{Clock as _, SystemClock};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status};
 use tests::node::Node;
 use tests::oracle::Writer;
-use tests::three;
+use tests::three_nodes;
 
 const FLAGS: &[&str] = &["--cluster.shards=2", "--web.enable-admin-api", "--storage.scrub-interval=10s"];
 
@@ -109,7 +109,7 @@ fn repaired_corruptions(node: &Node) -> Result<u64> {
 #[test]
 fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, join) = three::start(dir.path(), FLAGS)?;
+    let (mut nodes, join) = three_nodes::start(dir.path(), FLAGS)?;
     let mut writer = Writer::new(1, 60);
 
     for corruption in Corruption::ALL {
@@ -124,7 +124,7 @@ fn each_kind_of_corruption_on_one_node_is_repaired_automatically() -> Result<()>
         send_rounds(&mut writer, &nodes[0], 5)?;
 
         let clock = SystemClock::new();
-        let (mut victim, _) = three::spawn(dir.path(), "b", Some(&join), FLAGS)?;
+        let (mut victim, _) = three_nodes::spawn(dir.path(), "b", Some(&join), FLAGS)?;
         if matches!(corruption, Corruption::Table) {
             // The first read detects the corruption. The process then restarts and listens on
             // another port.

@@ -16,7 +16,7 @@ use support::*;
 use tests::cluster::{self, CLUSTER_TIMEOUT, poll_healthy};
 use tests::node::Node;
 use tests::power::{self, Disk};
-use tests::three;
+use tests::three_nodes;
 
 #[test]
 fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
@@ -60,7 +60,7 @@ fn results_stay_bit_identical_through_sealing_and_power_cuts() -> Result<()> {
 fn the_new_format_waits_for_all_nodes_and_then_replicas_have_the_same_files() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let history = History::new(3);
-    let (mut nodes, mut address) = three::start(dir.path(), &[TWO_SHARDS, OLD_FORMAT])?;
+    let (mut nodes, mut address) = three_nodes::start(dir.path(), &[TWO_SHARDS, OLD_FORMAT])?;
     history.write(&nodes[0])?;
     let before = history.query_results(&nodes[0])?;
     let data = ["a", "b", "c"].map(|name| dir.path().join(name));
@@ -71,7 +71,7 @@ fn the_new_format_waits_for_all_nodes_and_then_replicas_have_the_same_files() ->
             ensure!(day_files(data).is_empty() && !has_new_format(data)?, "before {name} was upgraded");
         }
         nodes.remove(2).stop()?;
-        let (mut node, peer_address) = three::spawn(dir.path(), name, Some(&address), &[TWO_SHARDS])?;
+        let (mut node, peer_address) = three_nodes::spawn(dir.path(), name, Some(&address), &[TWO_SHARDS])?;
         node.wait_until_ready()?;
         node.eventually(CLUSTER_TIMEOUT, "the cluster is healthy", poll_healthy)?;
         nodes.insert(0, node);
@@ -85,14 +85,14 @@ fn the_new_format_waits_for_all_nodes_and_then_replicas_have_the_same_files() ->
     let files = day_files(&data[0]);
     ensure!(data.iter().all(|data| day_files(data) == files));
 
-    three::spawn(dir.path(), "old", Some(&address), &[OLD_FORMAT])?
+    three_nodes::spawn(dir.path(), "old", Some(&address), &[OLD_FORMAT])?
         .0
         .wait_for_log("the cluster uses data format 3")?;
 
     // A replica that has lost a file is rebuilt from the others.
     nodes.remove(2).stop()?;
     std::fs::remove_file(data[2].join("db/days").join(&files[0]))?;
-    let mut node = three::spawn(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
+    let mut node = three_nodes::spawn(dir.path(), "c", Some(&address), &[TWO_SHARDS])?.0;
     node.wait_until_ready()?;
     node.eventually(CLUSTER_TIMEOUT, "the file is back", |_| {
         Ok((day_files(&data[2]) == files).then_some(()))

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, is_healthy_status, run_cluster_command};
 use tests::node::Node;
 use tests::oracle::Writer;
-use tests::three;
+use tests::three_nodes;
 
 const FLAGS: &[&str] = &["--cluster.shards=3", "--web.enable-admin-api", "--cluster.repair-after=5s"];
 
@@ -20,8 +20,8 @@ const MAX_WRITE_PAUSE: Duration = Duration::from_secs(3);
 
 /// Bootstraps a cluster of three nodes and joins a fourth node to it.
 fn start_four_nodes(dir: &Path) -> Result<Vec<Node>> {
-    let (mut nodes, join) = three::start(dir, FLAGS)?;
-    let (mut fourth, _) = three::spawn(dir, "d", Some(&join), FLAGS)?;
+    let (mut nodes, join) = three_nodes::start(dir, FLAGS)?;
+    let (mut fourth, _) = three_nodes::spawn(dir, "d", Some(&join), FLAGS)?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     Ok(nodes)
@@ -161,7 +161,7 @@ fn replicas_of_a_dead_node_are_rebuilt_automatically() -> Result<()> {
         .iter()
         .find(|member| member["answers"] == true);
     let peer = peer.and_then(|member| member["address"].as_str()).context("a member's address")?;
-    let (mut rejoined, _) = three::spawn(dir.path(), "b", Some(peer), FLAGS)?;
+    let (mut rejoined, _) = three_nodes::spawn(dir.path(), "b", Some(peer), FLAGS)?;
     rejoined.wait_until_ready()?;
 
     run_cluster_command(&nodes[0], &["rebalance"])?;

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use tests::node::Node;
 use tests::pods::MockKubernetes;
-use tests::stubs::Stubs;
+use tests::scrape_targets::Stubs;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const GROUP: &str = "monitoring.coreos.com";

@@ -8,7 +8,7 @@ use serde_json::json;
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, shard_leaders};
 use tests::node::Node;
 use tests::peer::script_path;
-use tests::{three, tier};
+use tests::{three_nodes, tier};
 
 /// Returns the path of a Python interpreter with the OpenTelemetry SDK, or the reason that none is
 /// available.
@@ -99,7 +99,7 @@ fn deltas_add_up_through_any_node_after_retries_and_a_failover() -> Result<()> {
         "queue_config": {"batch_send_deadline": "100ms"}});
     std::fs::write(&config, json!({"remote_write": [remote_write]}).to_string())?;
     let flags = [&*format!("--config.file={}", config.display()), "--cluster.shards=1"];
-    let (mut nodes, _) = three::start(dir.path(), &flags)?;
+    let (mut nodes, _) = three_nodes::start(dir.path(), &flags)?;
     let now = nodes[0].query_value("vector(time())", None)?.context("the time")? as i64;
     let timestamp_of = |step: usize| (now - 30 + step as i64) * 1000;
 

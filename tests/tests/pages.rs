@@ -25,7 +25,7 @@ use model::{Histogram, MetricKind};
 use serde_json::{Value, json};
 use tests::node::Node;
 use tests::remote_write::{Series, Version, encode_v2, send};
-use tests::three;
+use tests::three_nodes;
 
 /// A string with markup that would change the page title if it were executed, and with control
 /// characters that would reverse or hide the surrounding text.
@@ -133,7 +133,7 @@ fn every_page_shows_its_content() -> Result<()> {
     )?;
     std::fs::write(dir.path().join("r.yml"), "groups: []\n")?;
 
-    let (mut nodes, _) = three::start(dir.path(), &[&flag])?;
+    let (mut nodes, _) = three_nodes::start(dir.path(), &[&flag])?;
     // A loopback address is a separate target on each node.
     nodes[0].eventually(Duration::from_secs(20), "each node has scraped its own target", |node| {
         let names = node.query("count by (instance) (up == 0)", None)?;

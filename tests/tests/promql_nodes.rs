@@ -62,7 +62,7 @@ fn three_nodes_return_the_same_responses_as_one() -> Result<()> {
     let single_node = Node::start(&dir.path().join("one"), FLAGS)?;
     let factor_flag = format!("--cluster.replication-factor={replication_factor}");
     let flags = [&[&*factor_flag, "--cluster.shards=8"], FLAGS].concat();
-    let (nodes, _) = tests::three::start(dir.path(), &flags)?;
+    let (nodes, _) = tests::three_nodes::start(dir.path(), &flags)?;
     let mut single_client = [single_node.client()];
     let mut clients: Vec<Client> = nodes.iter().map(Node::client).collect();
 

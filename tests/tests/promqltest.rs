@@ -109,7 +109,7 @@ fn check_on_three_nodes(dir: &Path, replication_factor: u32) {
     let data = tempfile::tempdir().expect("a temporary directory");
     let factor_flag = format!("--cluster.replication-factor={replication_factor}");
     let flags = [&[&*factor_flag, "--cluster.shards=8"], promqltest::FLAGS].concat();
-    let (nodes, _) = tests::three::start(data.path(), &flags).expect("the cluster bootstraps");
+    let (nodes, _) = tests::three_nodes::start(data.path(), &flags).expect("the cluster bootstraps");
     let mut remote = RemoteRunner::new(nodes.iter().map(|node| node.address.as_str()));
     assert_scripts_pass(dir, |text| remote.run(text));
 }

@@ -28,7 +28,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::Value;
 use tests::node::{Node, free_address};
 use tests::peer::{ChildGuard, debian_package_binary, debian_prometheus, start_prometheus};
-use tests::three;
+use tests::three_nodes;
 use tests::tier;
 use tests::wire::WriteRequest;
 
@@ -214,7 +214,7 @@ fn a_query_over_three_regions_has_the_result_of_one_store() -> Result<()> {
     let reference = start_node("whole")?;
     // A region of three nodes, each with a part of the series.
     let flags = ["--cluster.replication-factor=1", "--cluster.shards=6"];
-    let (ap, _) = three::start(dir.path(), &flags)?;
+    let (ap, _) = three_nodes::start(dir.path(), &flags)?;
     for (node, region) in [&ap[1], &eu, &us].into_iter().zip(REGIONS) {
         write_to_node(node, &region_write_body(region, false, now, 0.1))?;
         write_to_node(&reference, &region_write_body(region, true, now, 0.1))?;

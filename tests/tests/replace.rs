@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
 use tests::cluster::{CLUSTER_TIMEOUT, fetch_status, poll_healthy, run_cluster_command};
-use tests::faults::folders::copy_dir;
+use tests::faults::stale_directory::copy_dir;
 use tests::node::{LaunchOptions, Node, free_address};
 use tests::oracle::Writer;
 

@@ -11,7 +11,7 @@ use tests::clock::{self, Clocks};
 use tests::cluster::{fetch_status, run_cluster_command};
 use tests::node::{LaunchOptions, Node};
 use tests::remote_write::{Series, Version, WriteResponse, encode_v2, send};
-use tests::three;
+use tests::three_nodes;
 
 const DAY: i64 = 86_400_000;
 /// The maximum wait for a retention check and its effects.
@@ -182,7 +182,8 @@ fn a_dead_member_blocks_no_change_and_its_lag_is_shown() -> Result<()> {
     };
     write_retention("1y")?;
     let flag = format!("--config.file={}", config.display());
-    let (mut nodes, _) = three::start(dir.path(), &[&flag, "--web.enable-admin-api", "--cluster.shards=3"])?;
+    let (mut nodes, _) =
+        three_nodes::start(dir.path(), &[&flag, "--web.enable-admin-api", "--cluster.shards=3"])?;
 
     let base = now_ms();
     ensure!(

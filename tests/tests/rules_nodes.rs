@@ -8,7 +8,7 @@ use model::seam::{Clock as _, SystemClock};
 use serde_json::{Value, json};
 use tests::node::Node;
 use tests::receivers::Receivers;
-use tests::three;
+use tests::three_nodes;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -85,7 +85,7 @@ fn timed_three_nodes_share_groups_and_continue_without_a_gap_when_one_is_killed(
     let unwanted = Receivers::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_config(dir.path(), &external.address, &unwanted.address)?;
-    let (mut nodes, _) = three::start(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
+    let (mut nodes, _) = three_nodes::start(dir.path(), &[&config, "--rules.alert.resend-delay=1h"])?;
 
     let (first, others) = nodes.split_at_mut(1);
     // Groups move while nodes are joining, and a moving group is briefly not evaluated.
@@ -188,7 +188,7 @@ fn timed_three_nodes_share_groups_and_continue_without_a_gap_when_one_is_killed(
 #[test]
 fn rule_groups_are_stored_over_http_for_all_nodes() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut nodes, _) = three::start(dir.path(), &[])?;
+    let (mut nodes, _) = three_nodes::start(dir.path(), &[])?;
     let group = "name: api\ninterval: 1s\nrules:\n- {record: 'stored', expr: 'vector(5)'}\n";
     let request = |node: &Node, method: &str, path: &str, body: &str| -> Result<(u16, String)> {
         let (status, body) = node.client().request(method, path, &[], body.as_bytes())?;

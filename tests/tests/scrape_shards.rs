@@ -12,8 +12,8 @@ use serde_json::Value;
 use tests::cluster::{fetch_status, run_cluster_command};
 use tests::node::Node;
 use tests::pods::MockKubernetes;
-use tests::stubs::{METRIC, PID_HEADER_CONFIG, Stubs};
-use tests::three;
+use tests::scrape_targets::{METRIC, PID_HEADER_CONFIG, Stubs};
+use tests::three_nodes;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 /// The scrape interval in milliseconds.
@@ -181,7 +181,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     let clock = SystemClock::new();
     let dir = tempfile::tempdir()?;
     let config = write_config(dir.path(), &stubs)?;
-    let (mut nodes, peer) = three::start(dir.path(), &[&config])?;
+    let (mut nodes, peer) = three_nodes::start(dir.path(), &[&config])?;
     let total_targets = STATIC_TARGETS + FILE_TARGETS;
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], total_targets)?;
     wait_for_stored_targets(&mut nodes[0], total_targets)?;
@@ -232,7 +232,7 @@ fn timed_three_nodes_share_targets_through_freeze_crash_join_and_stop() -> Resul
     })?;
 
     // A fourth node joins.
-    let (mut fourth, _) = three::spawn(dir.path(), "d", Some(&peer), &[&config])?;
+    let (mut fourth, _) = three_nodes::spawn(dir.path(), "d", Some(&peer), &[&config])?;
     fourth.wait_until_ready()?;
     nodes.push(fourth);
     let shares = wait_for_balanced_targets(&mut nodes[0], &["a", "b", "d"], STATIC_TARGETS)?;
@@ -284,9 +284,9 @@ fn stateless_nodes_scrape_for_storage_nodes() -> Result<()> {
     let stubs = Stubs::start()?;
     let dir = tempfile::tempdir()?;
     let config = write_config(dir.path(), &stubs)?;
-    let (mut stores, peer) = three::start(dir.path(), &["--role=store,rule,alert", &config])?;
+    let (mut stores, peer) = three_nodes::start(dir.path(), &["--role=store,rule,alert", &config])?;
     let start_scraper = |name: &str| -> Result<Node> {
-        let (mut node, _) = three::spawn(dir.path(), name, Some(&peer), &["--role=scrape", &config])?;
+        let (mut node, _) = three_nodes::spawn(dir.path(), name, Some(&peer), &["--role=scrape", &config])?;
         node.wait_until_ready()?;
         Ok(node)
     };
@@ -361,7 +361,7 @@ fn timed_one_node_runs_discovery_for_all_and_another_takes_over_when_it_dies() -
 
     let dir = tempfile::tempdir()?;
     let config = write_pods_config(dir.path(), &api)?;
-    let (mut nodes, _) = three::start(dir.path(), &[&config])?;
+    let (mut nodes, _) = three_nodes::start(dir.path(), &[&config])?;
     wait_for_balanced_targets(&mut nodes[0], &["a", "b", "c"], PODS)?;
 
     let discovering_pids = |since: i64| -> std::collections::BTreeSet<u32> {

@@ -7,14 +7,14 @@ use model::seam::{BoxFuture, Clock};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{HttpConfigYaml, Integration, Service};
-use crate::data::TemplateData;
-use crate::mail;
 use crate::notify::{
     Message, Request, RetryDecision, ServiceResponse, accepted_message_id, build_message, classify_response,
 };
 use crate::redact::Redactor;
+use crate::smtp_delivery;
 use crate::state::Notification;
 use crate::state_store::{LeaseCheckedStore, LeaseState};
+use crate::template_data::TemplateData;
 use crate::templates::NotificationTemplates;
 
 /// How long the transport may overrun its own timeout, because it may already have received a
@@ -262,7 +262,7 @@ impl DeliveryContext {
 
         if let (Message::Mail(mail), Service::Email(email)) = (&message, &integration.service) {
             let firewall = job.tenant.map(|tenant| tenant.firewall.clone()).unwrap_or_default();
-            return mail::send_email(email, mail, &firewall, timeout).await;
+            return smtp_delivery::send_email(email, mail, &firewall, timeout).await;
         }
 
         let mut previous_response = None;

@@ -3,7 +3,7 @@
 use golang::Time;
 use golang::yaml::{Kind, Node};
 
-use crate::fields::MappingReader;
+use crate::yaml_reader::MappingReader;
 
 /// A range that includes both ends.
 type Range = (i64, i64);
@@ -202,7 +202,7 @@ fn read_time_range(fields: &MappingReader<'_>, item: &Node) -> Option<Range> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fields::Reader;
+    use crate::yaml_reader::Reader;
 
     fn parse_interval(text: &str) -> Result<Interval, Vec<String>> {
         let node = golang::yaml::parse(text).unwrap();

@@ -1,7 +1,7 @@
 //! The built-in Alertmanager: routing, grouping, muting and notifications.
 //!
 //! Path of an alert: `alert` → `state` (grouped by `route`; muted by `silence`, `interval` and inhibition; deduplicated by
-//! the notification log) → `notify` (builds requests from `templates` and `data`) → `deliver` (sends and retries), driven by
+//! the notification log) → `notify` (builds requests from `templates` and `template_data`) → `deliver` (sends and retries), driven by
 //! `dispatch` behind `manager`. `config` reads alertmanager.yml.
 //!
 //! State, routing and messages are functions of their arguments, including time. Not here: PromQL, series, HTTP clients (see
@@ -10,15 +10,12 @@
 mod address;
 mod alert;
 mod config;
-mod data;
 mod date_time;
 mod deliver;
 mod dispatch;
 mod dropped;
 mod encoding;
-mod fields;
 mod interval;
-mod mail;
 mod manager;
 mod matcher;
 mod metrics;
@@ -30,23 +27,23 @@ mod route;
 mod route_labels;
 mod schedule;
 mod silence;
+mod smtp_delivery;
 mod snapshot;
 mod standby;
 mod state;
 mod state_store;
+mod template_data;
 mod templates;
 mod tenants;
+mod yaml_reader;
 
 pub use address::{EmailAddress, parse_addresses};
 pub use alert::{Alert, Evidence, Expiry, build_annotations, fingerprint};
 pub use config::{Config, ConfigError, Extras, HttpConfigYaml, InhibitRule, Integration, Receiver, Service};
-pub use data::TemplateData;
 pub use date_time::parse_date_time;
 pub use deliver::{Transport, TransportFailure};
 pub use dropped::DropReason;
 pub use interval::Interval;
-#[doc(hidden)]
-pub use mail::fuzz as fuzz_smtp;
 pub use manager::RegionSilencesResponse;
 pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, random_uuid};
 pub use matcher::{matcher_text, matchers_text, matches_value, parse_matcher, parse_matchers};
@@ -54,11 +51,14 @@ pub use notify::{MAX_RESPONSE_BYTES, Request, ServiceResponse};
 pub use route::{GroupTimers, Route};
 pub use schedule::Schedule;
 pub use silence::{LatestSilences, RegionSilences, Silence, SilenceScope, SilenceState, matcher_for_values};
+#[doc(hidden)]
+pub use smtp_delivery::fuzz as fuzz_smtp;
 pub use snapshot::{AlertStatus, GroupStatus, Snapshot};
 pub use standby::Standby;
 pub use state::QuorumSpan;
 pub use state::{COPIED_FROM, Notification, NotifyReason, Overflow, SharedState, State, Suppression};
 pub use state::{Delivery, Group, GroupId, LogEntry, LogKey, NotificationIntent, RecordChange, TrackedMap};
 pub use state_store::{AlertStateStore, WriteError};
+pub use template_data::TemplateData;
 pub use templates::NotificationTemplates;
 pub use tenants::{TenantConfig, Tenants};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::data::TemplateData;
+use crate::template_data::TemplateData;
 use crate::templates::NotificationTemplates;
 
 /// Returns the rendered route labels, and the error if some were omitted.

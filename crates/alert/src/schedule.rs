@@ -3,8 +3,8 @@
 use golang::yaml::Kind;
 use serde::{Deserialize, Serialize};
 
-use crate::fields::Reader;
 use crate::interval::Interval;
+use crate::yaml_reader::Reader;
 
 /// The maximum size of a schedule's text in bytes.
 const MAX_TEXT_BYTES: usize = 16 << 10;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use model::{Labels, TenantId};
 
 use crate::alert::Alert;
-use crate::data::TemplateData;
 use crate::dispatch::{ActiveConfig, DispatcherCore};
 use crate::route::Route;
 use crate::state::{GroupId, InhibitSources, SilenceIndex, Suppression};
+use crate::template_data::TemplateData;
 use crate::{order, route_labels};
 
 /// An alert that still fires after its `ends_at` is listed as ending this far in the future, in ms,

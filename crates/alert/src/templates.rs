@@ -13,7 +13,7 @@ use golang::{
     Time, Value, humanize, regexp,
 };
 
-use crate::data::TemplateData;
+use crate::template_data::TemplateData;
 
 /// Isobar's default templates, under the names that Alertmanager uses.
 const DEFAULT_TEMPLATES: &str = include_str!("../templates/default.tmpl");
@@ -287,7 +287,7 @@ mod tests {
 
     use super::*;
     use crate::alert::Alert;
-    use crate::data::TemplateData;
+    use crate::template_data::TemplateData;
 
     fn render_test_template(text: &str, html: bool) -> Result<String, String> {
         let alert = |labels: &[(&str, &str)], ends_at: i64| Alert {

@@ -6,14 +6,12 @@
 mod address;
 pub mod aws;
 pub mod azure;
-mod common;
 mod config;
 pub mod consul;
 mod context;
 pub mod dns;
 pub mod docker;
 mod file;
-mod follow;
 pub mod gce;
 pub mod glob;
 mod groups;
@@ -28,8 +26,10 @@ pub mod openstack;
 mod refresh;
 pub mod registries;
 mod retry;
+mod shared_sources;
 mod source;
 mod source_health;
+mod subscription;
 
 pub use address::{check_address, is_loopback, is_loopback_address};
 pub use config::{Discovery, TargetGroup};

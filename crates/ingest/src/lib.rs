@@ -25,7 +25,7 @@ mod scrapes;
 mod send;
 mod targets;
 mod text;
-mod unmerged;
+mod unmerged_replicas;
 mod validate;
 
 #[cfg(test)]
@@ -66,7 +66,7 @@ pub struct Ingest {
     /// other writes.
     standby_memory: send::RetryMemory,
     held_requests: send::HeldRequests,
-    unmerged: unmerged::UnmergedReplicas,
+    unmerged: unmerged_replicas::UnmergedReplicas,
     metrics: Metrics,
 }
 
@@ -136,7 +136,7 @@ impl Ingest {
             retry_memory: send::RetryMemory::default(),
             standby_memory: send::RetryMemory::default(),
             held_requests: send::HeldRequests::default(),
-            unmerged: unmerged::UnmergedReplicas::default(),
+            unmerged: unmerged_replicas::UnmergedReplicas::default(),
             settings: ArcSwap::from_pointee(Settings { limits, ..Settings::default() }),
             metrics,
         }

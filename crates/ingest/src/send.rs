@@ -10,7 +10,7 @@
 //! | not the leader, a new epoch, or unavailable for at most a second | resend after a backoff |
 //! | anything else | the write fails; retrying it is harmless |
 
-mod held;
+mod held_requests;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -30,8 +30,8 @@ use crate::part::Part;
 use crate::plan::decode_accepted_labels;
 use crate::report::WriteOutcome;
 use crate::{Ingest, Settings};
-pub(crate) use held::HeldRequests;
-use held::HoldPermit;
+pub(crate) use held_requests::HeldRequests;
+use held_requests::HoldPermit;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(320);

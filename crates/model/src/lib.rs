@@ -5,7 +5,7 @@
 
 pub mod code;
 pub mod digest;
-mod fair;
+mod fair_semaphore;
 pub mod histogram;
 pub mod ids;
 pub mod labels;
@@ -28,7 +28,7 @@ pub mod varint;
 pub mod watermark;
 
 pub use code::{Code, Failure};
-pub use fair::{FairPermit, FairSemaphore};
+pub use fair_semaphore::{FairPermit, FairSemaphore};
 pub use histogram::Histogram;
 pub use ids::{Epoch, LogIndex, NodeId, ReplicaId, SeriesRef, ShardId, TenantId};
 pub use labels::{

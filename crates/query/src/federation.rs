@@ -7,7 +7,7 @@
 pub(crate) mod config;
 pub(crate) mod digests;
 mod download;
-mod external;
+mod external_labels;
 pub(crate) mod foreign;
 mod gate;
 pub(crate) mod global_series;

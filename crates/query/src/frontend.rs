@@ -552,7 +552,7 @@ impl Frontend {
         call: &CallContext,
     ) -> Result<engine::EvalResult, QueryError> {
         let may_be_small =
-            source.supports_inline_reads() && crate::scheduler::small::may_run_inline(&expr, &context);
+            source.supports_inline_reads() && crate::scheduler::inline::may_run_inline(&expr, &context);
         let work = move || {
             let result = engine::evaluate(&expr, grid, &source, &context);
             result.map_err(|e| QueryError::from(model::Failure::from(e)))

@@ -2,8 +2,8 @@
 
 pub(crate) mod active;
 pub(crate) mod cpu_limit;
+pub(crate) mod inline;
 pub(crate) mod pool;
 pub(crate) mod region_reads;
-pub(crate) mod small;
 pub(crate) mod threads;
 pub(crate) mod throttle;

@@ -5,7 +5,7 @@ use model::seam::{RejectReason, WriteBatch, WriteReport};
 use model::{Sample, stale_nan};
 
 use crate::record::{Item, Writer};
-use crate::table::SeriesTable;
+use crate::series_table::SeriesTable;
 
 /// The maximum number of rejection messages in a report.
 const MAX_REASONS: usize = 3;

@@ -15,7 +15,7 @@ use crate::append::encode_batch;
 use crate::last_scrape;
 use crate::record::{Item, Writer};
 use crate::segment::{self, HEADER_BYTES, Position, RECORD_HEADER_BYTES};
-use crate::table::SeriesTable;
+use crate::series_table::SeriesTable;
 
 /// The size in bytes at which a new segment is started, unless series definitions take up much of
 /// it.

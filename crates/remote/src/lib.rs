@@ -1,7 +1,7 @@
 //! Remote write: forwards the samples that a node scrapes, receives or records itself, so that in a cluster each sample is
 //! sent by one node.
 //!
-//! Path of a sample: [`Tap`] (in addition to local storage, or instead of it) → `intake` → `append` over `table` (a batch
+//! Path of a sample: [`Tap`] (in addition to local storage, or instead of it) → `intake` → `append` over `series_table` (a batch
 //! becomes a `record`) → `journal` (on disk, in `segment`s) → per endpoint, `lookahead` over a `reader` → `order` (waits for
 //! other nodes) → `queue` (relabelling, requests) → `sender` (retries) → `checkpoint` of the `cursor`. Accepted samples are
 //! sent at least once, and the samples of a series keep their order, also across nodes.
@@ -10,7 +10,7 @@
 
 mod append;
 mod checkpoint;
-mod classic;
+mod classic_histogram;
 mod config;
 mod cursor;
 mod intake;
@@ -24,7 +24,7 @@ mod reader;
 mod record;
 mod segment;
 mod sender;
-mod table;
+mod series_table;
 mod tap;
 #[cfg(test)]
 mod tests;

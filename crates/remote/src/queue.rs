@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::classic::ClassicSeries;
+use crate::classic_histogram::ClassicSeries;
 use crate::cursor::{PendingRequest, QueueMark};
 use crate::journal::QueueEnd;
 use crate::lookahead::{Lookahead, PendingRecord};

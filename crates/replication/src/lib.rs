@@ -25,9 +25,9 @@ pub mod error;
 pub mod meta;
 pub mod node;
 
-mod agreed_time;
 #[cfg(test)]
 mod cluster_test;
+mod cluster_time;
 mod codec;
 mod context;
 mod disk_guard;

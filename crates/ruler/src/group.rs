@@ -15,13 +15,13 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::assignment::Roster;
+use crate::evaluation::{AlertState, EvaluationTime, Outcome, RuleState, Step, evaluate_rule};
 use crate::global::{Coverage, Recordings, ScheduledRule};
 use crate::metrics::{GroupLabel, Metrics};
 use crate::restore::{GRACE_PERIOD, GroupState, OUTAGE_TOLERANCE, for_state_matchers, restore_for_state};
 use crate::rule::{Group, Rule, RuleKind};
 use crate::sample::Sample;
 use crate::seam::{AlertSink, CoordinationStore, Queries, TimedQueryResult};
-use crate::step::{AlertState, EvaluationTime, Outcome, RuleState, Step, evaluate_rule};
 use crate::templates::{TemplateEnvironment, TemplateQueryResults};
 use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};
 

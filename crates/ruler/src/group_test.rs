@@ -6,9 +6,9 @@ use prometheus_client::registry::Registry;
 use promql::ParseOptions;
 
 use super::*;
+use crate::evaluation::OutgoingAlert;
 use crate::restore::LastSample;
 use crate::sample::SampleValue;
-use crate::step::OutgoingAlert;
 use crate::templates::metric_text;
 use crate::{Defaults, Manager, Peer};
 

@@ -11,9 +11,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::{Failure, Labels};
 
+use crate::evaluation::{Alert, AlertState};
 use crate::group::RunningGroup;
 use crate::rule::{Group, Rule};
-use crate::step::{Alert, AlertState};
 use crate::view::AlertView;
 use crate::wire;
 

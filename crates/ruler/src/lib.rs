@@ -1,9 +1,9 @@
 //! Recording and alerting rules: files, groups and evaluation.
 //!
-//! Path of a rule: `file` (YAML, checked as promtool does) → `rule` (parsed) → `order` (concurrency) → `step` (one
-//! evaluation, a pure function of state, time and query result) → `group` (runs the queries) → `store` (samples and alerts).
-//! `turn` schedules evaluations, `manager` decides which groups run, and `assignment` on which node. `resume`, `restore` and
-//! `keep_firing` recover state from another node or an earlier run; `renew` keeps alerts firing while their rule cannot be
+//! Path of a rule: `file` (YAML, checked as promtool does) → `rule` (parsed) → `batching` (concurrency) → `evaluation` (one
+//! evaluation, a pure function of state, time and query result) → `group` (runs the queries) → `output` (samples and alerts).
+//! `scheduler` schedules evaluations, `manager` decides which groups run, and `assignment` on which node. `resume`, `restore` and
+//! `keep_firing` recover state from another node or an earlier run; `resend` keeps alerts firing while their rule cannot be
 //! evaluated.
 //!
 //! Not here: query distribution, sample storage and alert delivery; see [`Queries`], [`AlertSink`] and
@@ -11,8 +11,9 @@
 
 mod aggregation;
 mod assignment;
+mod batching;
 mod check;
-mod emit;
+mod evaluation;
 mod file;
 mod global;
 mod group;
@@ -20,28 +21,29 @@ mod keep_firing;
 mod manager;
 mod metrics;
 pub mod notifier;
-mod order;
-mod renew;
+mod output;
+mod resend;
 mod restore;
 mod resume;
 mod rule;
 mod sample;
+mod scheduler;
 mod scope;
 mod seam;
 mod slo;
-mod step;
-mod store;
 mod templates;
-mod turn;
 pub mod unit;
 mod view;
 mod warm_up;
 mod wire;
+mod yaml_output;
 
 pub use aggregation::{Aggregation, AggregationOutput, retention_warnings};
 pub use assignment::Peer;
 pub use check::{CheckReport, check_files, check_text, lint_duplicate_rules};
-pub use emit::yaml_scalar as yaml_text;
+pub use evaluation::{
+    Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, evaluate_rule,
+};
 pub use file::{GroupSpec, RuleFile, RuleSpec, parse, parse_group, read_text};
 pub use global::{Coverage, Evidence, Outages};
 pub use group::Settings;
@@ -56,7 +58,7 @@ pub use seam::{
     AlertSink, CoordinationStore, Queries, RegionFilter, RegionalResult, SeriesVisitor, TimedQueryResult,
 };
 pub use slo::{SLO_ID_LABEL, SLO_RETENTION, Slo, SloPeriod, parse_slos};
-pub use step::{Alert, AlertState, EvaluationTime, Outcome, OutgoingAlert, RuleState, Step, evaluate_rule};
 pub use templates::{TemplateEnvironment, TemplateQueryResults, TemplateText};
 pub use view::{AlertView, AlertingView, GroupView, Health, RuleView};
 pub use warm_up::{RecordedWindows, WarmUp};
+pub use yaml_output::yaml_scalar as yaml_text;

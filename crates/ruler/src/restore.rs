@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use model::{Labels, METRIC_NAME, Matcher, is_stale};
 
+use crate::evaluation::{AlertState, RuleState};
 use crate::rule::{Group, Rule, RuleKind};
-use crate::step::{AlertState, RuleState};
 
 /// How far back to look for the `for` state of alerts after a restart, in ms
 /// (`--rules.alert.for-outage-tolerance`).

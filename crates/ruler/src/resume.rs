@@ -13,12 +13,12 @@ use std::time::Duration;
 use futures::future::join_all;
 use model::{Failure, Labels, METRIC_NAME, MatchOp, Matcher, TimeRange, is_stale};
 
+use crate::evaluation::{Alert, AlertState, Outcome, RuleState};
 use crate::group::{DueEvaluation, EvaluationReport, RunningGroup};
 use crate::restore::{GroupState, LastSample};
 use crate::rule::{Group, Rule};
 use crate::sample::{Sample, SampleValue};
 use crate::scope::RuleScope;
-use crate::step::{Alert, AlertState, Outcome, RuleState};
 use crate::view::Health;
 
 /// The minimum time for which a resuming node retries reading a group's alerts, in ms. The shards

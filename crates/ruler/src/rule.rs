@@ -7,8 +7,8 @@ use std::sync::Arc;
 use model::{Labels, LabelsBuilder, METRIC_NAME, TenantId};
 use promql::{Expr, ParseOptions};
 
+use crate::batching::{self, Batch};
 use crate::file::{GroupSpec, RuleFile, RuleSpec};
-use crate::order::{self, Batch};
 use crate::scope::RuleScope;
 use crate::templates::TemplateText;
 
@@ -203,7 +203,7 @@ impl Group {
                 interval: if spec.interval > 0 { spec.interval } else { defaults.interval },
                 query_offset: spec.query_offset.unwrap_or(defaults.query_offset),
                 limit: usize::try_from(spec.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
-                batches: order::plan_batches(&rules),
+                batches: batching::plan_batches(&rules),
                 rules: rules.into(),
                 aggregation: None,
                 slo: None,

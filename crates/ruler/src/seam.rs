@@ -9,11 +9,11 @@ use model::{Failure, Matcher, StepGrid, TenantId, TimeRange};
 use tokio::sync::watch;
 
 use crate::assignment::Peer;
+use crate::evaluation::OutgoingAlert;
 use crate::global::Coverage;
 use crate::restore::LastSample;
 use crate::sample::Sample;
 use crate::scope::RuleScope;
-use crate::step::OutgoingAlert;
 
 /// The result of one query of a batch, and its duration.
 pub type TimedQueryResult = (Result<Vec<Sample>, Failure>, Duration);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use model::Labels;
 
-use crate::step::{Alert, AlertState};
+use crate::evaluation::{Alert, AlertState};
 
 /// The health of a rule, according to its last evaluation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use model::Labels;
 
-use crate::step::AlertState;
+use crate::evaluation::AlertState;
 use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};
 
 /// The version of the encoding. Data with any other version is rejected.

@@ -19,7 +19,7 @@ use model::{
 
 use crate::cache::{MAX_LABEL_BYTES, SeriesCache, SeriesResolution};
 use crate::config::JobConfig;
-use crate::steady::{CachedBody, SampleLines};
+use crate::fast_path::{CachedBody, SampleLines};
 
 /// Samples further ahead of the scrape time than this are rejected, in milliseconds.
 pub(crate) const MAX_AHEAD_MS: i64 = 10 * 60 * 1000;

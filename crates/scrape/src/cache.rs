@@ -13,7 +13,7 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use model::seam::{BatchSeries, Shared};
 use model::{Labels, MetricKind, MetricMetadata};
 
-use crate::steady::{CachedBody, SteadyScrape};
+use crate::fast_path::{CachedBody, SteadyScrape};
 
 /// The most bytes of labels that one target's series may have together: a hostile target with a body within its
 /// limit must not take the node's memory by the labels that are added to each series.

@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::Manager;
 use crate::peer_request::{PeerRequest, VERSION};
 use crate::pool::target_updates::{TargetsRequest, TargetsResponse as Findings};
-use crate::share::CoordinationStore;
+use crate::sharding::CoordinationStore;
 use crate::wire::{Wire, decode, encode};
 
 /// The timeout of a request for another node's targets.

@@ -3,7 +3,7 @@
 //!
 //! Path of a scrape: the crate `discovery` → `target` (labels) → `pool` (which targets run) → `target_loop` (when) → `http_client`
 //! → `append` over `cache` (text to batch) → `report` (`up` and related series) → `buffer` → the sink. `manager` owns the
-//! pools and applies configurations. If several nodes have the same jobs, `share` selects this node's targets, and
+//! pools and applies configurations. If several nodes have the same jobs, `sharding` selects this node's targets, and
 //! `cluster_targets` merges the targets of all nodes.
 //!
 //! Not here: sample storage, staleness markers (the shard's leader derives them from the batch's mark), YAML.
@@ -14,6 +14,7 @@ mod cache;
 mod cluster_targets;
 mod config;
 mod error;
+mod fast_path;
 mod job;
 mod manager;
 mod metrics;
@@ -23,9 +24,8 @@ mod pool;
 mod report;
 mod schedule;
 mod self_scrape;
-mod share;
+mod sharding;
 mod shared;
-mod steady;
 mod target;
 mod target_loop;
 mod wire;
@@ -36,5 +36,5 @@ pub use formats::negotiate::ScrapeProtocol;
 pub use manager::Manager;
 pub use options::{ExternalUrl, Options};
 pub use self_scrape::{OwnMetrics, SelfScrapeResponse};
-pub use share::CoordinationStore;
+pub use sharding::CoordinationStore;
 pub use target::populate_labels;

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::error::ScrapeError;
 use crate::options::Options;
 use crate::pool::{Pool, PreparedJob};
-use crate::share::{self, BucketLoads, CoordinationStore, job_id};
+use crate::sharding::{self, BucketLoads, CoordinationStore, job_id};
 use crate::shared::Shared;
 
 /// How long a shutdown waits for scrapes that are being stored.
@@ -46,8 +46,8 @@ impl Manager {
     pub fn enable_sharding(&self, store: Arc<dyn CoordinationStore>) {
         if self.shared.coordination_store.set(Arc::clone(&store)).is_ok() {
             self.shared.share.enable_sharding(store.node_id(), store.cluster_seed());
-            self.shared.spawn(share::watch_assignments(Arc::clone(&self.shared), Arc::clone(&store)));
-            self.shared.spawn(share::run_assigner(Arc::clone(&self.shared), store));
+            self.shared.spawn(sharding::watch_assignments(Arc::clone(&self.shared), Arc::clone(&store)));
+            self.shared.spawn(sharding::run_assigner(Arc::clone(&self.shared), store));
         }
     }
 
@@ -142,7 +142,7 @@ impl Manager {
     pub async fn hand_over_targets(&self) {
         self.shared.draining.cancel();
         if let Some(store) = self.coordination_store() {
-            share::hand_over_buckets(&self.shared, &**store).await;
+            sharding::hand_over_buckets(&self.shared, &**store).await;
         }
     }
 

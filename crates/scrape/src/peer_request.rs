@@ -9,7 +9,7 @@ pub(crate) const VERSION: u8 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum PeerRequest {
-    /// Requests the scrape load of the peer's targets (`crate::share::BucketLoads`).
+    /// Requests the scrape load of the peer's targets (`crate::sharding::BucketLoads`).
     Loads = 1,
     /// Requests the peer's targets (`NodeTargets`).
     Targets = 2,

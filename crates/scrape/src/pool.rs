@@ -1,7 +1,7 @@
 //! The scrape pool of one job: its active and dropped targets and their shared state. If one node runs discovery for all,
-//! `finder` selects that node and `target_updates` distributes its results.
+//! `shared_discovery` selects that node and `target_updates` distributes its results.
 
-mod finder;
+mod shared_discovery;
 pub(crate) mod target_updates;
 mod views;
 
@@ -20,7 +20,7 @@ use topology::placement_key;
 use crate::config::JobConfig;
 use crate::job::{JobRuntime, PoolShared};
 use crate::metrics::JobLabel;
-use crate::share::{Ownership, job_id};
+use crate::sharding::{Ownership, job_id};
 use crate::shared::Shared;
 use crate::target::{RelabelOutcome, Target, build_group_targets};
 use crate::target_loop::{Health, OwnershipPeriod, TargetLoop, write_end_marker};

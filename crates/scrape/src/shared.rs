@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 use crate::buffer::Buffer;
 use crate::metrics::Metrics;
 use crate::options::Options;
-use crate::share::{CoordinationStore, TargetShare};
+use crate::sharding::{CoordinationStore, TargetShare};
 
 /// The total memory budget for bodies larger than 1 MiB that are being read or parsed.
 const BODY_BUDGET: usize = 512 << 20;

@@ -27,7 +27,7 @@ use crate::job::{JobRuntime, PoolShared};
 use crate::report::{ExtraReport, Report, ReportLabels, build_scrape_batch, end_marker_batch};
 use crate::schedule::Schedule;
 use crate::self_scrape::{OwnMetrics, SelfScrapeResponse};
-use crate::share::{HANDOVER_DELAY_MS, OwnedSince, Ownership, job_id};
+use crate::sharding::{HANDOVER_DELAY_MS, OwnedSince, Ownership, job_id};
 use crate::shared::Shared;
 use crate::target::Target;
 

@@ -6,6 +6,7 @@
 //! [`log`] (the shared, segmented WAL). The crate is independent of Raft, tenant policy and PromQL,
 //! and starts no threads.
 
+mod batch_split;
 mod blocks;
 mod codec;
 mod day_file;
@@ -20,7 +21,6 @@ pub mod meta;
 pub mod metrics;
 mod out_of_order;
 pub mod page;
-mod pieces;
 mod retention;
 pub mod salvage;
 pub mod scheduling;
@@ -29,12 +29,12 @@ mod status;
 pub mod store;
 pub mod transfer;
 
+pub use batch_split::BatchPieces;
 pub use day_file::FileId;
 #[doc(hidden)]
 pub use day_file::fuzz::fuzz as fuzz_day_file;
 pub use error::StorageError;
 pub use meta::{MetaPair, MetaTable, MetaWrite};
-pub use pieces::BatchPieces;
 pub use retention::{SelectorTable, SeriesFloors, SeriesSelector};
 pub use shard::{
     CheckedUpTo, CleanupStats, CorruptDayFile, Digest, DigestBuilder, FlushStats, MaintenanceProgress, Plan,

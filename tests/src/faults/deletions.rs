@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use benches::http::{Client, percent_encode};
 
-use super::giants::query_count;
+use super::oversized::query_count;
 use super::wait_for_progress;
 use crate::oracle::encode_write_request;
 use crate::scenario::{RECOVERY_TIMEOUT, Scenario, all_shards, find_instance_in_shard};

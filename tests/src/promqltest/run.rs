@@ -16,7 +16,7 @@ use regex::Regex;
 use super::answer::{QueryResult, SampleValue, Value};
 use super::compare;
 use super::script::{self, Command, Eval, Load};
-use crate::spread::{SimulatedCluster, check_same_outcome, evaluate_locally};
+use crate::simulated_cluster::{SimulatedCluster, check_same_outcome, evaluate_locally};
 
 /// An `eval` that did not return the expected result.
 #[derive(Clone, Debug)]

@@ -9,9 +9,9 @@ use tests::node::Node;
 use tests::peer::{debian_prometheus, start_prometheus};
 use tests::proxy::{LinkCondition, LinkEnd, Proxy};
 use tests::remote_write::{Series, Version, encode_v1, send};
+use tests::scrape_targets::{METRIC, Stubs};
 use tests::sink::Sink;
-use tests::stubs::{METRIC, Stubs};
-use tests::{three, tier};
+use tests::{three_nodes, tier};
 
 use super::{TIMEOUT, forwarded_scrapes, query_prometheus_value, write_config};
 
@@ -60,7 +60,7 @@ fn prometheus_receives_a_series_written_through_three_nodes_despite_an_outage_an
     let url = format!("http://{}/api/v1/write", proxy.listen_for_clients(0)?);
     let config = write_config(dir.path(), &Stubs::start()?, &[], &url)?;
     let flags = [config.as_str(), "--cluster.shards=2"];
-    let (mut nodes, join) = three::start(dir.path(), &flags)?;
+    let (mut nodes, join) = three_nodes::start(dir.path(), &flags)?;
 
     let start = SystemClock::new().now_ms() - 120_000;
     for i in 0..60 {
@@ -73,7 +73,7 @@ fn prometheus_receives_a_series_written_through_three_nodes_despite_an_outage_an
     nodes.pop().context("three nodes")?.kill()?;
     proxy.heal();
     nodes[1].wait_for_log("remote write waits for older samples of another node")?;
-    nodes.push(three::spawn(dir.path(), "c", Some(&join), &flags)?.0);
+    nodes.push(three_nodes::spawn(dir.path(), "c", Some(&join), &flags)?.0);
     nodes[0].eventually(TIMEOUT, "Prometheus has all samples", |_| {
         Ok(query_prometheus_value(&prometheus_address, "count_over_time(sent[1h])")?
             .filter(|count| *count == 60.0)
@@ -88,7 +88,7 @@ fn drain_and_remove_wait_for_the_queue_of_a_node() -> Result<()> {
     sink.respond_with(503);
     let config = write_config(dir.path(), &Stubs::start()?, &[], &format!("http://{}/write", sink.address))?;
     let flags = [config.as_str(), "--web.enable-admin-api", "--cluster.shards=2"];
-    let (nodes, join) = three::start(dir.path(), &flags)?;
+    let (nodes, join) = three_nodes::start(dir.path(), &flags)?;
     let leaving = start_extra_node(dir.path(), &join, &flags)?;
     let now = SystemClock::new().now_ms();
     (0..5).try_for_each(|at| write_sample(&leaving, now + at))?;

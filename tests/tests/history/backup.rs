@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::time::format_rfc3339;
 use tests::cluster::CLUSTER_TIMEOUT;
 use tests::node::{Node, binary_path};
-use tests::three;
+use tests::three_nodes;
 
 use crate::s3::S3Server;
 use crate::support::*;
@@ -137,7 +137,7 @@ fn a_scheduled_backup_has_the_shards_of_all_nodes_with_silences_and_stored_rules
     let config = format!("--config.file={}/config.yml", dir.path().display());
     let flags =
         [&config, "--cluster.shards=3", "--cluster.replication-factor=1", "--web.enable-lifecycle", ADMIN];
-    let (mut nodes, _) = three::start(dir.path(), &flags)?;
+    let (mut nodes, _) = three_nodes::start(dir.path(), &flags)?;
     history.write(&nodes[0])?;
     let before = history.query_results(&nodes[0])?;
 

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use tests::cluster::{self, CLUSTER_TIMEOUT};
 use tests::node::Node;
 use tests::power::{self, Disk};
-use tests::three;
+use tests::three_nodes;
 
 use crate::support::*;
 
@@ -132,7 +132,7 @@ fn a_replica_that_missed_a_shorter_rule_and_its_reversal_has_the_same_samples() 
     let dir = tempfile::tempdir()?;
     let history = History::new(6);
     let flags = [&write_retention_rule(dir.path(), "temperature", "2y")?, ADMIN, TWO_SHARDS];
-    let (mut nodes, address) = three::start(dir.path(), &flags)?;
+    let (mut nodes, address) = three_nodes::start(dir.path(), &flags)?;
     history.write(&nodes[0])?;
     cluster::run_cluster_command(&nodes[0], &["settings", "retention-delay=0s"])?;
     nodes.remove(2).stop()?;
@@ -157,7 +157,7 @@ fn a_replica_that_missed_a_shorter_rule_and_its_reversal_has_the_same_samples() 
         write_series(node, &old_samples).map(Some)
     })?;
 
-    nodes.push(three::spawn(dir.path(), "c", Some(&address), &flags)?.0);
+    nodes.push(three_nodes::spawn(dir.path(), "c", Some(&address), &flags)?.0);
     nodes[2].wait_until_ready()?;
     for node in &mut nodes {
         let found = node.eventually(CLUSTER_TIMEOUT, "the query succeeds", first_day)?;

@@ -8,7 +8,7 @@ use tests::node::Node;
 use tests::receivers::Receivers;
 use tests::remote_write::Series;
 use tests::sink::Sink;
-use tests::three;
+use tests::three_nodes;
 
 use crate::backup::{ensure_fails_with, run_restore, run_tsdb, server_flag};
 use crate::support::*;
@@ -20,7 +20,7 @@ fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
     let location = format!("file://{}/backups", dir.path().display());
     let flags = [ADMIN, "--cluster.shards=4"];
     std::fs::create_dir(dir.path().join("original"))?;
-    let (original, _) = three::start(&dir.path().join("original"), &flags)?;
+    let (original, _) = three_nodes::start(&dir.path().join("original"), &flags)?;
     history.write(&original[0])?;
     let expected = history.query_results(&original[0])?;
     run_tsdb(&["backup", &server_flag(&original[0]), &location])?;
@@ -38,14 +38,14 @@ fn parts_form_one_cluster_and_replicate_again() -> Result<()> {
     ensure!(restore_into("d", &["--pod=isobar-3", "--pods=3"])?.contains("nothing to restore"));
 
     // Two parts are a quorum, but the third may have moved on with an earlier restore of them.
-    let (first, address) = three::spawn(dir.path(), "a", None, &flags)?;
-    let (mut second, _) = three::spawn(dir.path(), "b", Some(&address), &flags)?;
+    let (first, address) = three_nodes::spawn(dir.path(), "a", None, &flags)?;
+    let (mut second, _) = three_nodes::spawn(dir.path(), "b", Some(&address), &flags)?;
     second.wait_for_http()?;
     second.eventually(CLUSTER_TIMEOUT, "only the third part is missing", |node| {
         Ok(node.get("/-/ready")?.1.contains("waiting for the other parts, restored-part-3").then_some(()))
     })?;
 
-    let mut nodes = vec![first, second, three::spawn(dir.path(), "c", Some(&address), &flags)?.0];
+    let mut nodes = vec![first, second, three_nodes::spawn(dir.path(), "c", Some(&address), &flags)?.0];
     nodes.iter_mut().try_for_each(Node::wait_until_ready)?;
     ensure!(cluster::fetch_status(&nodes[0])?["settings"]["replication-factor"] == "3");
     nodes[1].eventually(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
@@ -68,7 +68,7 @@ fn two_restores_in_parts_of_one_backup_do_not_share_a_destination() -> Result<()
         for (name, part) in [("a", "--part=1/3"), ("b", "--part=2/3"), ("c", "--part=3/3")] {
             run_restore(&root.join(name), &[part, &backup, &location])?;
         }
-        let (mut nodes, _) = three::start(&root, &[ADMIN, TWO_SHARDS])?;
+        let (mut nodes, _) = three_nodes::start(&root, &[ADMIN, TWO_SHARDS])?;
         nodes[0].eventually(CLUSTER_TIMEOUT, "every shard has three replicas", poll_healthy)?;
         run_tsdb(&["backup", &server_flag(&nodes[0]), "--keep=1", &format!("{location}-new")])
     };

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, ensure};
 use model::seam::{Clock as _, SystemClock};
 use tests::node::Node;
 use tests::remote_write::{Version, encode_v2, send};
-use tests::three;
+use tests::three_nodes;
 
 use super::browser::{self, Browser, CTRL};
 use super::{demo_series, element_with_text, expect_page, first_element, write_config};
@@ -21,7 +21,8 @@ route: {receiver: team, routes: [{matchers: [severity=critical], receiver: pager
 #[test]
 fn query_costs_and_usage_cover_all_nodes_and_one_tenant() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (nodes, _) = three::start(dir.path(), &["--tenancy.enabled", "--cluster.replication-factor=1"])?;
+    let (nodes, _) =
+        three_nodes::start(dir.path(), &["--tenancy.enabled", "--cluster.replication-factor=1"])?;
     let now = SystemClock::new().now_ms();
     ensure!(send(&mut nodes[0].client(), Version::V2, None, &encode_v2(&demo_series(now)))?.status == 204);
 

@@ -7,7 +7,7 @@ use http_client::{Pem, Secret, Source, TlsConfig, TlsVersion};
 
 use super::receiver::{Email, EmailThreading, Service, TemplateFields};
 use super::services::{GlobalDefaults, IntegrationOptions};
-use crate::fields::MappingReader;
+use crate::yaml_reader::MappingReader;
 
 /// The address of a mail relay.
 #[derive(Clone, Debug, PartialEq)]

@@ -2,11 +2,11 @@
 
 mod email;
 mod extras;
+mod mask;
 mod other_receivers;
 mod payload;
 mod receiver;
 mod services;
-mod show;
 #[cfg(test)]
 mod tests;
 
@@ -19,18 +19,18 @@ use model::Matcher;
 pub(crate) use email::Smarthost;
 pub use extras::Extras;
 pub(crate) use extras::FALLBACK_TIMEOUT_MS;
+pub(crate) use mask::MASK;
 pub(crate) use receiver::{
     Discord, Email, EmailThreading, IncidentIo, Jira, LegacyTeams, Mattermost, MattermostAttachment,
     Opsgenie, PagerDuty, Pushover, RocketChat, Slack, Sns, Teams, Telegram, TemplateFields, VictorOps, Webex,
     Webhook, Wechat,
 };
 pub use receiver::{HttpConfigYaml, Integration, Receiver, Service};
-pub(crate) use show::MASK;
 
-use crate::fields::{MappingReader, Reader};
 use crate::interval::Interval;
 use crate::matcher::{parse_matchers, sort_matchers};
 use crate::route::{GroupTimers, Route};
+use crate::yaml_reader::{MappingReader, Reader};
 
 /// A parsed Alertmanager configuration.
 #[derive(Clone, Debug)]
@@ -117,7 +117,7 @@ impl Config {
         let errors = reader.into_errors();
         match config {
             Some(config) if errors.is_empty() => {
-                Ok(Self { inactive_settings, masked_yaml: show::to_masked_yaml(root), ..config })
+                Ok(Self { inactive_settings, masked_yaml: mask::to_masked_yaml(root), ..config })
             }
             _ => Err(ConfigError(errors)),
         }

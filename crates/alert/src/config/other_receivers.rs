@@ -9,7 +9,7 @@ use super::receiver::{
     RocketAction, RocketChat, Service, SlackField, Sns, TemplateFields, VictorOps, Webex, Wechat,
 };
 use super::services::{GlobalDefaults, IntegrationOptions, read_api_url, read_list_items, read_webhook_url};
-use crate::fields::{AUTHORIZATION_KEYS, MappingReader};
+use crate::yaml_reader::{AUTHORIZATION_KEYS, MappingReader};
 
 /// The defaults in `global` for the less common integrations.
 pub(super) struct ReceiverGlobals {

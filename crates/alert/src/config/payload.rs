@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use golang::Value;
 use golang::yaml::{Kind, Node};
 
-use crate::fields::MappingReader;
+use crate::yaml_reader::MappingReader;
 
 /// A YAML value in which every string is a template.
 #[derive(Clone, Debug)]

@@ -8,7 +8,7 @@ use http_client::{Source, TlsConfig};
 
 use super::email::Smarthost;
 pub(super) use super::payload::Payload;
-use crate::fields::MappingReader;
+use crate::yaml_reader::MappingReader;
 
 /// The effective `http_config`, and the `sigv4` block of SNS, as YAML on one line, which the transport parses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

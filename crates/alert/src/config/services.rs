@@ -11,7 +11,7 @@ use super::receiver::{
     Discord, HttpConfigYaml, Integration, Opsgenie, PagerDuty, Payload, Receiver, Service, Slack,
     SlackAction, SlackField, Teams, Telegram, TemplateFields, Webhook,
 };
-use crate::fields::MappingReader;
+use crate::yaml_reader::MappingReader;
 
 /// The URL to which Slack apps post messages.
 pub(super) const SLACK_APP_URL: &str = "https://slack.com/api/chat.postMessage";

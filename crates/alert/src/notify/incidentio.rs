@@ -7,7 +7,7 @@ use http_client::Secret;
 
 use super::{MessageContext, Request};
 use crate::config::IncidentIo;
-use crate::data::TemplateData;
+use crate::template_data::TemplateData;
 
 /// The maximum size of an incident.io event in bytes.
 const MAX_EVENT_BYTES: usize = 512 << 10;

@@ -30,8 +30,8 @@ pub use email::Mail;
 use http_client::Secret;
 
 use crate::config::{Integration, Service};
-use crate::data::TemplateData;
 use crate::encoding::sha256_hex;
+use crate::template_data::TemplateData;
 use crate::templates::{NotificationTemplates, Renderer};
 
 /// An HTTP request to a notification service. Its response decides whether another request follows.

@@ -10,7 +10,7 @@ use super::{
     MessageContext, Request, RetryDecision, ServiceResponse, classify_by_status, json_object, truncate_chars,
 };
 use crate::config::{Slack, TemplateFields};
-use crate::data::TemplateData;
+use crate::template_data::TemplateData;
 
 /// The maximum length of a Slack title in characters.
 const MAX_TITLE_CHARS: usize = 1024;

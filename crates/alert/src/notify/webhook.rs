@@ -4,7 +4,7 @@ use golang::Value;
 
 use super::{MessageContext, Request};
 use crate::config::Webhook;
-use crate::data::TemplateData;
+use crate::template_data::TemplateData;
 
 pub(super) fn build_request(webhook: &Webhook, context: &MessageContext<'_>) -> Result<Request, String> {
     let data = context.data;

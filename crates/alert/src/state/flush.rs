@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::inhibit::InhibitSources;
-use super::log::notify_reason;
+use super::notification_log::notify_reason;
 use super::{GroupId, InFlightFlush, LogEntry, LogKey, NotificationIntent, NotifyReason, State, group_key};
 use crate::alert::Alert;
 use crate::config::{Config, Integration};

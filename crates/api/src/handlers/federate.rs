@@ -13,8 +13,8 @@ use model::{Histogram, Labels, TimeRange, is_stale};
 use query::{QueryError, RawSelection};
 
 use crate::error::ApiError;
-use crate::http::held::hold_query_memory;
 use crate::http::offload::run_on_query_thread;
+use crate::http::response_memory::hold_query_memory;
 use crate::options::parse_query_options;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};

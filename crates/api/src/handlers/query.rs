@@ -17,7 +17,7 @@ use crate::encode::chunked::{ListEncoder, ResultEncoder};
 use crate::encode::{push_labels, push_list, push_string, push_time, push_unsigned, push_value};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{stream_json, success_response};
-use crate::http::held::hold_query_memory;
+use crate::http::response_memory::hold_query_memory;
 use crate::options::{missing_regions_of, parse_query_options, parse_selectors, parse_selectors_with};
 use crate::params::{Params, parse_duration_ns};
 use crate::state::{ApiState, SharedState};

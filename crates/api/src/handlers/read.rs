@@ -19,8 +19,8 @@ use query::{Frontend, Options, QueryError, RawSelection};
 
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{Uncompressed, read_limited};
-use crate::http::held::hold_query_memory;
 use crate::http::offload::{ComputedBody, run_on_query_thread};
+use crate::http::response_memory::hold_query_memory;
 use crate::params::{Params, request_tenant};
 use crate::state::{ApiState, SharedState};
 

@@ -18,7 +18,7 @@ pub(crate) use self::handshake::frontend_handshake;
 use crate::encode::push_missing_regions;
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::{json_response, read_limited, success_response, success_with_warnings};
-use crate::http::held::hold_query_memory;
+use crate::http::response_memory::hold_query_memory;
 use crate::params::{Params, request_tenant};
 use crate::state::{ApiState, SharedState};
 

@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::ApiError;
 use crate::http::access::Caller;
-use crate::http::bucket::TokenBucket;
 use crate::http::listen::ClientAddress;
+use crate::http::token_bucket::TokenBucket;
 use crate::metrics::ProtocolLabel;
 use crate::params::request_tenant;
 use crate::state::ApiState;

@@ -18,8 +18,8 @@ use model::{MetricMetadata, TimeRange, number};
 
 use crate::encode::{push_list, push_string};
 use crate::error::ApiError;
-use crate::http::held::hold_query_memory;
 use crate::http::offload::run_on_query_thread;
+use crate::http::response_memory::hold_query_memory;
 use crate::options::{parse_query_options, parse_selectors};
 use crate::params::{Params, parse_go_bool};
 use crate::state::{ApiState, SharedState};

@@ -17,7 +17,7 @@ use model::TenantId;
 use model::text::first_chars;
 use parking_lot::Mutex;
 
-use super::bucket::TokenBucket;
+use super::token_bucket::TokenBucket;
 use super::web::Role;
 use crate::error::{ApiError, ErrorKind};
 use crate::handlers::alertmanager::conventions::is_proxied_silence;

@@ -25,10 +25,10 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
-use super::bucket::TokenBucket;
 use super::connections::{Connection, Connections, MinTransferRate, TrackedBody};
-use super::linger;
+use super::drain_body;
 use super::raw_urls::RawUrls;
+use super::token_bucket::TokenBucket;
 use crate::metrics::{ApiMetrics, ReasonLabel};
 
 /// Returns the TLS configuration. It is called for each handshake, so that new certificates take
@@ -305,7 +305,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let in_flight = tracked.begin_request();
         let router = router.clone();
         async move {
-            let response = linger::serve_and_drain(request, |request| router.oneshot(request)).await?;
+            let response = drain_body::serve_and_drain(request, |request| router.oneshot(request)).await?;
             Ok::<_, Infallible>(response.map(|body| TrackedBody::new(body, in_flight, min_rate)))
         }
     });

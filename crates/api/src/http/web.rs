@@ -19,7 +19,7 @@ use http::{HeaderName, HeaderValue};
 use model::TenantId;
 use tokio_rustls::rustls::ServerConfig;
 
-use super::bucket::TokenBucket;
+use super::token_bucket::TokenBucket;
 use replace::ReloadReporter;
 use users::{AuthRejection, Users};
 

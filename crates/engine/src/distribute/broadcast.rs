@@ -7,8 +7,8 @@ use model::{Code, Failure, METRIC_NAME, Matcher};
 use promql::ast::{Cardinality, Extended};
 
 use super::partial::PartResult;
-use super::splits::{is_shardable, reads_no_series};
-use super::table::{Rule, rule_for_construct};
+use super::pushdown_table::{Rule, rule_for_construct};
+use super::shardable::{is_shardable, reads_no_series};
 use super::text::PartText;
 use super::{Part, PartKind, Partial, Plan};
 use crate::eval::{RemoteResult, RemoteResults};

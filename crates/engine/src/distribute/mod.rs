@@ -15,19 +15,19 @@
 mod broadcast;
 mod fragment;
 mod partial;
+mod planner;
+mod pushdown_table;
 mod recorded;
 mod run;
+pub(crate) mod shardable;
 mod source;
-pub(crate) mod splits;
-mod table;
 mod text;
-mod walk;
 
 pub use fragment::{Fragment, LANGUAGE_VERSION};
 pub use partial::Partial;
+pub use pushdown_table::{Row, Rule, TABLE};
 pub use recorded::{RecordedGaps, RegionMask, merge_recordings};
 pub use run::{Delegate, GroupValues, run, run_delegated};
-pub use table::{Row, Rule, TABLE};
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -148,7 +148,7 @@ pub fn plan_with_shared_selectors(
     pushdown: Pushdown,
     shared: SharedSelectors<'_>,
 ) -> Result<Plan, EvalError> {
-    walk::plan(lower(expr, grid, ctx)?, grid, ctx, pushdown, shared)
+    planner::plan(lower(expr, grid, ctx)?, grid, ctx, pushdown, shared)
 }
 
 impl Plan {

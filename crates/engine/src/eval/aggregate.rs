@@ -5,10 +5,10 @@ use model::Labels;
 use promql::ast::{AggregateOp, Span};
 use promql::functions::Action;
 
-use super::merge::is_metadata_label;
+use super::name_removal::is_metadata_label;
 use super::{Evaluator, SelectOptions, Sink};
 use crate::EvalError;
-use crate::distribute::splits::is_shardable;
+use crate::distribute::shardable::is_shardable;
 use crate::groups::{AggregationSite, Groups};
 use crate::label_set::raw_pairs;
 use crate::plan::{AggregateNode, Kind, Node};

@@ -2,7 +2,7 @@
 
 use promql::ast::{BinaryOp, Span, ValueType, VectorMatching};
 
-use super::cells::{ComparisonMode, apply_to_floats, is_arithmetic, is_comparison};
+use super::operators::{ComparisonMode, apply_to_floats, is_arithmetic, is_comparison};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{Cell, Column};

@@ -3,7 +3,7 @@
 use hashbrown::HashMap;
 use model::{Labels, LabelsBuilder, METRIC_NAME, MatchOp, Matcher, TimeRange};
 
-use super::merge::is_metadata_label;
+use super::name_removal::is_metadata_label;
 use super::{Evaluator, Sink, step_times};
 use crate::EvalError;
 use crate::column::{Column, Columns};

@@ -2,7 +2,7 @@
 
 use model::{Labels, LabelsBuilder, MatchOp, Matcher};
 
-use super::merge::is_metadata_label;
+use super::name_removal::is_metadata_label;
 use super::sorting::string_argument;
 use super::{Evaluator, Sink};
 use crate::EvalError;

@@ -4,8 +4,8 @@ use hashbrown::HashMap;
 use model::Labels;
 use promql::ast::{BinaryOp, Cardinality, Span, VectorMatching};
 
-use super::cells::{ComparisonMode, apply_to_floats, is_arithmetic, is_comparison};
-use super::merge::{is_metadata_label, without_name};
+use super::name_removal::{is_metadata_label, without_name};
+use super::operators::{ComparisonMode, apply_to_floats, is_arithmetic, is_comparison};
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Cell, Column, Columns};

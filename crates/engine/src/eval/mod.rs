@@ -6,7 +6,6 @@
 
 mod aggregate;
 mod binary;
-mod cells;
 mod classic;
 mod count_values;
 mod frames;
@@ -15,12 +14,13 @@ mod info;
 mod labels;
 mod matching;
 mod matrix;
-mod merge;
 mod meter;
-mod pick;
+mod name_removal;
+mod operators;
 mod ranges;
 mod remote_results;
 mod select;
+mod selection;
 mod shards;
 mod sorting;
 mod split;
@@ -39,7 +39,7 @@ use promql::ast::ValueType;
 
 use crate::annotations::Annotations;
 use crate::column::{Column, Columns};
-use crate::distribute::splits::is_shardable;
+use crate::distribute::shardable::is_shardable;
 use crate::plan::{Kind, Node};
 use crate::value::{HistogramPoint, Point, Sample, SampleValue, Series, Value};
 use crate::{EvalContext, EvalError};
@@ -242,7 +242,7 @@ impl<'a> Evaluator<'a> {
         let mut columns = self.collect_vector(node)?;
         let mut any_name_dropped = false;
         for column in columns.list.iter_mut().filter(|c| c.drop_name) {
-            column.labels = merge::without_name(&column.labels);
+            column.labels = name_removal::without_name(&column.labels);
             any_name_dropped = true;
         }
 
@@ -301,7 +301,7 @@ impl<'a> Evaluator<'a> {
             Kind::Negate(inner) => self.with_collisions_merged(inner, sink, |sink| {
                 self.stream_vector(inner, &mut |column| {
                     column.drop_name = true;
-                    cells::negate_column(column);
+                    operators::negate_column(column);
                     sink(column)
                 })
             }),
@@ -332,7 +332,7 @@ impl<'a> Evaluator<'a> {
             Kind::Binary(binary) => {
                 let mut lhs = self.evaluate_scalar(&binary.lhs)?;
                 let rhs = self.evaluate_scalar(&binary.rhs)?;
-                cells::apply_to_scalars(binary.op, &mut lhs, &rhs)?;
+                operators::apply_to_scalars(binary.op, &mut lhs, &rhs)?;
                 lhs
             }
             Kind::Call(call) => self.evaluate_scalar_call(call)?,

@@ -99,13 +99,13 @@ impl PermitPool {
     }
 
     /// Tries `work` on the caller's thread. Returns `None` if it turns out [not to be
-    /// small](super::small).
+    /// small](super::inline).
     pub(crate) fn try_run_inline<T>(
         &self,
         budget: &QueryBudget,
         work: impl FnOnce() -> Result<T, QueryError>,
     ) -> Option<Result<T, QueryError>> {
-        budget.try_inline(super::small::MAX_INLINE_SAMPLES, || {
+        budget.try_inline(super::inline::MAX_INLINE_SAMPLES, || {
             catch_unwind(AssertUnwindSafe(work))
                 .unwrap_or_else(|payload| Err(self.report_panic(payload.as_ref())))
         })

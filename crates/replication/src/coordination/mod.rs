@@ -26,7 +26,7 @@ use storage::{MetaPair, MetaWrite};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::agreed_time::AgreedClock;
+use crate::cluster_time::AgreedClock;
 use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::raft::command::Command;

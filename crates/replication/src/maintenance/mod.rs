@@ -167,7 +167,7 @@ fn watch_disk(local: &LocalShards, stop: &StopSignal, _runtime: &Handle) {
         let entries_left = local.progress().entries_left;
         context.metrics.replay_entries_left.set(i64::try_from(entries_left).unwrap_or(i64::MAX));
         crate::shard::status::update_cluster_metrics(local);
-        crate::shard::ready::update_readiness(local);
+        crate::shard::readiness::update_readiness(local);
 
         if stop.wait_for_stop(CHECK_INTERVAL) {
             return;

@@ -14,7 +14,7 @@ use super::retention_record::{self, RETENTION_KEY, load_record};
 use super::retention_state::{self, DAY_MS, JITTER_MS, RequestedRetention, RetentionState, day_of};
 use super::size_limit::SizeLimiter;
 use super::{cluster_size, retention_report};
-use crate::agreed_time;
+use crate::cluster_time;
 use crate::context::Context;
 use crate::meta::Cluster;
 use crate::shard::LocalShards;
@@ -68,7 +68,7 @@ impl RetentionTracker {
 
         let now = context.clock.monotonic_time();
         let stored = context.store.meta().get(RETENTION_KEY)?;
-        let mut clocks = agreed_time::fetch_peer_times(context, cluster).await;
+        let mut clocks = cluster_time::fetch_peer_times(context, cluster).await;
         clocks.push(context.clock.now_ms());
         let Some(time) = retention_state::time_reached_by_quorum(clocks, cluster.storage_members().count())
         else {

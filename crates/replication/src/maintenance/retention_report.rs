@@ -11,7 +11,7 @@ use super::retention_state::{CLOCK_JUMP_DELAY_MS, DAY_MS, RetentionState, day_of
 use super::size_limit::{SizeStatus, estimate_day_sizes};
 use crate::meta::settings::ClusterSettings;
 use crate::shard::LocalShards;
-use crate::shard::contents::format_day;
+use crate::shard::day_digests::format_day;
 
 type FindDeletion = fn(&LocalShards, &ClusterSettings, &RetentionState) -> Option<PendingDeletion>;
 

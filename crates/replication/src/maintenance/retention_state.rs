@@ -17,7 +17,7 @@ use storage::{SelectorTable, SeriesFloors};
 use super::retention_holds::{HeldRule, Watermarks};
 use super::retention_rules::RetentionRules;
 use crate::meta::settings::SizeLimit;
-use crate::shard::contents::format_day;
+use crate::shard::day_digests::format_day;
 
 const VERSION: &str = "1";
 /// One day in ms.

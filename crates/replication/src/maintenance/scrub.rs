@@ -16,7 +16,7 @@ use storage::log::{GroupId, LogError};
 
 use crate::context::Context;
 use crate::raft::target::Target;
-use crate::shard::{LocalShards, contents};
+use crate::shard::{LocalShards, day_digests};
 
 /// The longest interval between checks for parts that are due.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -168,7 +168,7 @@ async fn scrub_part(local: &Arc<LocalShards>, part: Part) -> Result<(), Failure>
         local.digests.set(id, day, Some(digest));
     } else if shard.is_day_over(day) {
         let digest =
-            contents::compute_digest(context, shard, day, |bytes| throttle_reads(context, bytes)).await?;
+            day_digests::compute_digest(context, shard, day, |bytes| throttle_reads(context, bytes)).await?;
         local.digests.set(id, day, digest);
     }
     Ok(())

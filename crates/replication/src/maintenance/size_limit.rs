@@ -10,7 +10,7 @@ use super::retention_record;
 use super::retention_state::{RetentionState, day_of};
 use super::size_plan::{DiskUsage, FORECAST_DAYS};
 use crate::shard::LocalShards;
-use crate::shard::contents::format_day;
+use crate::shard::day_digests::format_day;
 
 /// The size of this node's data compared with the limit.
 #[derive(Clone, Copy, Debug, Default)]

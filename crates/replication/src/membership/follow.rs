@@ -7,14 +7,14 @@ use futures::future::join_all;
 use model::{ReplicaId, ShardId};
 use storage::log::GroupId;
 
-use super::{fetch_state, handlers, heal, leave};
+use super::{fetch_state, handlers, repair, replica_removal};
 use crate::ReplicationError;
 use crate::data_dir::MembershipState;
 use crate::membership::Membership;
 use crate::messages::Response;
 use crate::meta::{self, Cluster};
 use crate::raft::group::{Group, InitialMembers};
-use crate::raft::machine::wait_for_space;
+use crate::raft::state_machine::wait_for_space;
 use crate::raft::target::Target;
 use crate::raft::types::Peer;
 use crate::shard::start::start_shard;
@@ -73,7 +73,7 @@ impl Membership {
         self.context.cluster.store(Some(Arc::clone(&cluster)));
         if self.context.config.is_storage_node
             && let Err(error) =
-                self.context.data_dir.record_known_peers(&heal::known_peers(&cluster, self.context.node))
+                self.context.data_dir.record_known_peers(&repair::known_peers(&cluster, self.context.node))
         {
             tracing::warn!(%error, "failed to record the replicas of other nodes");
         }
@@ -94,7 +94,7 @@ impl Membership {
                 return Ok(());
             }
             _ => {
-                leave::remove_departed_replicas(self);
+                replica_removal::remove_departed_replicas(self);
                 self.start_replicas(&cluster);
             }
         }
@@ -198,7 +198,7 @@ pub(super) async fn start_meta_group(
         if let Err(error) = follow_meta_state(&task_membership, &task_meta).await {
             tracing::error!(%error, "failed to apply the cluster state");
             if task_membership.context.cluster.load().is_none() {
-                heal::restart_if_database_is_corrupt(&task_membership.context, &error);
+                repair::restart_if_database_is_corrupt(&task_membership.context, &error);
             }
             *task_membership.context.membership_failure.lock() = Some(error.to_string());
             task_membership.local.notify_state_change();

@@ -7,7 +7,7 @@ use rpc::Identity as PeerIdentity;
 
 use super::bootstrap_state::check_agreement;
 use super::hello::MAX_KNOWN_ADDRESSES;
-use super::{CHECK_INTERVAL, RPC_TIMEOUT, heal, replacement};
+use super::{CHECK_INTERVAL, RPC_TIMEOUT, repair, replacement};
 use crate::context::COMMIT_RPC_TIMEOUT;
 use crate::data_dir::{BootstrapAgreement, MembershipState};
 use crate::error::RETRY_AFTER;
@@ -266,7 +266,7 @@ pub(crate) async fn handle_renew(
             }
             Some(member) if member.meta_replica == meta_replica => {
                 if is_corrupt
-                    && let Some(reason) = heal::node_withdrawal_blocker(local, &cluster, from.node).await
+                    && let Some(reason) = repair::node_withdrawal_blocker(local, &cluster, from.node).await
                 {
                     return Ok(Response::Refused(reason));
                 }

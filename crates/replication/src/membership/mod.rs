@@ -11,8 +11,8 @@
 //! members and their addresses, the shard map, and its own replicas. The decisions are in `bootstrap_state`.
 //!
 //! Submodules: `bootstrap` (a node without a cluster), `hello` (addresses), `handlers` (requests of joining nodes),
-//! `stale_dir` (whether the data directory is current), `heal` (corrupt replicas), `follow` (the meta state), `leave`
-//! (replicas that left this node), `replacement` (its preconditions), `notes` (notes for operators).
+//! `stale_dir` (whether the data directory is current), `repair` (corrupt replicas), `follow` (the meta state), `replica_removal`
+//! (replicas that left this node), `replacement` (its preconditions), `operator_notes` (notes for operators).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ use tokio::sync::Notify;
 use crate::context::Context;
 use crate::data_dir::{DataDirHistory, MembershipState};
 use crate::membership::follow::start_meta_group;
-use crate::raft::machine::wait_for_space;
+use crate::raft::state_machine::wait_for_space;
 use crate::shard::LocalShards;
 use crate::{ReplicationError, meta};
 use bootstrap_state::BootstrapState;
@@ -35,7 +35,7 @@ pub(crate) use follow::follow_meta_state;
 pub(crate) use handlers::{
     handle_bootstrap_agreement, handle_hello, handle_join, handle_renew, removal_response, replace_node,
 };
-pub(crate) use notes::operator_notes;
+pub(crate) use operator_notes::operator_notes;
 pub(crate) use stale_dir::handle_peer_record_request;
 
 mod bootstrap;
@@ -43,11 +43,11 @@ mod bootstrap_state;
 mod fetch_state;
 mod follow;
 mod handlers;
-pub(crate) mod heal;
 mod hello;
-mod leave;
-mod notes;
+mod operator_notes;
+pub(crate) mod repair;
 mod replacement;
+mod replica_removal;
 mod stale_dir;
 
 /// The interval between attempts to find other nodes.
@@ -171,7 +171,7 @@ pub(crate) fn start(membership: &Arc<Membership>) {
     membership.context.raft.data_runtime.clone().spawn(async move {
         if let Err(error) = run_membership(&membership).await {
             tracing::error!(%error, "this node cannot join a cluster");
-            heal::restart_if_database_is_corrupt(&membership.context, &error);
+            repair::restart_if_database_is_corrupt(&membership.context, &error);
             *membership.context.membership_failure.lock() = Some(error.to_string());
             membership.local.notify_state_change();
         }
@@ -201,8 +201,8 @@ async fn run_membership(membership: &Arc<Membership>) -> Result<(), ReplicationE
             }
             MembershipState::Member { cluster_id, meta_replica } if !is_latest => {
                 context.set_cluster_id(cluster_id);
-                match heal::detect_node_corruption(context, meta_replica)? {
-                    Some(reason) => heal::renew_corrupt_replicas(membership, meta_replica, reason).await?,
+                match repair::detect_node_corruption(context, meta_replica)? {
+                    Some(reason) => repair::renew_corrupt_replicas(membership, meta_replica, reason).await?,
                     None => stale_dir::verify_data_dir(membership, meta_replica, BTreeMap::new()).await?,
                 }
                 is_latest = true;
@@ -248,9 +248,9 @@ async fn run_announce_loop(membership: &Arc<Membership>) {
             }
         }
 
-        notes::warn_of_certificate_expiry(context, &mut last_warning);
+        operator_notes::warn_of_certificate_expiry(context, &mut last_warning);
         if !membership.should_stop() {
-            leave::remove_departed_replicas(membership);
+            replica_removal::remove_departed_replicas(membership);
         }
 
         let cluster = context.cluster.load_full();

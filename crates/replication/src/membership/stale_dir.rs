@@ -448,7 +448,7 @@ pub(super) fn clean_up_old_replicas(membership: &Membership, cluster: &Cluster) 
         }
     }
 
-    super::heal::clean_up_corrupt_data(context);
+    super::repair::clean_up_corrupt_data(context);
     if membership.rebuild_reason.lock().take().is_some() {
         tracing::info!("rebuilding the replicas of this node");
     }

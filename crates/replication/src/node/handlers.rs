@@ -13,7 +13,7 @@ use crate::node::{NodeParts, hibernate, snapshot};
 use crate::raft::command::Command;
 use crate::raft::group::LeadError;
 use crate::shard::leader::execute_as_leader;
-use crate::shard::{LocalShards, compare, contents, placement, status};
+use crate::shard::{LocalShards, day_digests, placement, state_comparison, status};
 
 /// Handles a cluster management request from the node `from`, and returns the encoded response.
 pub(crate) async fn handle_cluster_request(
@@ -87,15 +87,15 @@ async fn handle_member_request(
         | Request::BeginReplacement { .. }
         | Request::EndReplacement { .. }) => execute_as_leader(local, &request).await?,
         Request::Loads => Response::Loads(placement::local_loads(&local.context).await),
-        Request::Compare(replicas) => compare::report_state_hashes(&local.context, &replicas).await,
-        Request::Digests(days) => contents::report_digests(local, &days),
+        Request::Compare(replicas) => state_comparison::report_state_hashes(&local.context, &replicas).await,
+        Request::Digests(days) => day_digests::report_digests(local, &days),
         Request::DayMismatch { replica, day, hash, from } => {
-            contents::handle_digest_mismatch(local, replica, day, hash, LogIndex(from));
+            day_digests::handle_digest_mismatch(local, replica, day, hash, LogIndex(from));
             Response::Done
         }
         Request::Size(shards) => Response::Size(snapshot::estimate_local_size(&local.context, &shards)),
         Request::ComparisonResults(results) => {
-            compare::apply_verdicts(local, results).await;
+            state_comparison::apply_verdicts(local, results).await;
             Response::Done
         }
         Request::Hibernate(groups) => {

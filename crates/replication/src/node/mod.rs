@@ -6,8 +6,8 @@
 //!
 //! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`] (for operators);
 //! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate_until`],
-//! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover`] (data directories derived from others);
-//! [`recover_online`] (lost quorums); [`stop`].
+//! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover_offline`] (data directories derived from others);
+//! [`recover_online`] (lost quorums); [`shutdown`].
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,14 +25,14 @@ use storage::{Store, StoreConfig};
 use tokio::runtime::Runtime;
 use topology::ShardMap;
 
-use crate::agreed_time::{self, AgreedClock};
+use crate::cluster_time::{self, AgreedClock};
 use crate::config::{Peering, ReplicationConfig};
 use crate::context::{Context, Setup};
 use crate::data_dir::corruption::DataDirPart;
 use crate::data_dir::{DataDir, Identity, MembershipState, secret};
 use crate::maintenance::cluster_size::ImportBudget;
 use crate::maintenance::{MaintenanceTasks, scrub, throttle};
-use crate::membership::{self, Membership, heal};
+use crate::membership::{self, Membership, repair};
 use crate::messages::{Deletion, Request};
 use crate::meta::Cluster;
 use crate::metrics::Metrics;
@@ -40,7 +40,7 @@ use crate::node::peer_service::{PeerHandler, SharedFragmentRunner};
 use crate::raft::apply::ApplyPool;
 use crate::raft::group::GroupContext;
 use crate::shard::leader::{self, execute_on_leader};
-use crate::shard::{LocalShards, ShardState, compare, ready};
+use crate::shard::{LocalShards, ShardState, readiness, state_comparison};
 use crate::timeouts::Timeouts;
 use crate::{ReplicationError, coordination};
 
@@ -54,18 +54,18 @@ mod new_cluster;
 mod operator;
 pub(crate) mod peer_service;
 pub(crate) mod reconcile;
-mod recover;
+mod recover_offline;
 pub(crate) mod recover_online;
-mod replacement;
+mod replace_samples;
 mod replicas;
 mod restart;
 mod restore;
 mod retention;
 mod salvage;
 mod seams;
+mod shutdown;
 mod snapshot;
 mod status;
-mod stop;
 
 pub use backup::BackupTrigger;
 pub use new_cluster::RestorePart;
@@ -117,10 +117,10 @@ impl NodeParts {
             hibernate::spawn_hibernation_tasks(context);
             connectivity::spawn_connectivity_checks(local);
             restart::spawn_replica_supervisor(membership);
-            compare::spawn_comparison_loop(local);
+            state_comparison::spawn_comparison_loop(local);
             scrub::start(local);
-            heal::start(membership);
-            agreed_time::start(context, &task_clock);
+            repair::start(membership);
+            cluster_time::start(context, &task_clock);
             coordination::start(&task_coordinator);
         };
 
@@ -311,7 +311,7 @@ impl Replication {
     /// Returns why this started node is not ready: its WAL has failed, or a replica has lagged
     /// behind its leader for more than ten seconds. `/-/ready` checks this after startup.
     pub fn unready_reason(&self) -> Option<String> {
-        ready::unready_reason(&self.parts.local)
+        readiness::unready_reason(&self.parts.local)
     }
 
     /// Waits until the cluster has removed this stateless node, and returns the reason. Only a

@@ -15,7 +15,7 @@ use prometheus_client::registry::Registry;
 use storage::log::{DiskFiles, GroupId, LogConfig, LogId, Vote, Wal};
 use storage::{IncomingState, Store, Subject};
 
-use super::recover::mark_with_voters;
+use super::recover_offline::mark_with_voters;
 use crate::ReplicationError;
 use crate::data_dir::{MembershipState, random_id};
 use crate::maintenance::retention_record::suspend_size_limit;

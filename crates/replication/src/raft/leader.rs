@@ -19,7 +19,7 @@ use crate::error::RETRY_AFTER;
 use crate::metrics::Metrics;
 use crate::raft::group::{Group, LeadError, MAX_LAG_ENTRIES, READ_QUEUE_CAPACITY, ReadIndexResponse};
 use crate::raft::hibernate::Position;
-use crate::raft::machine::Raft;
+use crate::raft::state_machine::Raft;
 use crate::raft::types::{Applied, Peer, Proposal, RaftLogId};
 
 /// The outcome of a proposal that did not fail.

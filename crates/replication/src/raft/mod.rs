@@ -1,10 +1,9 @@
 //! Raft groups over the WAL and storage: openraft with our log, state machine and network. Unaware of the cluster.
 //!
-//! Reading order: [`type_labels`] and [`encoding`] (our types and their encoding), [`log_store`], [`machine`] and [`apply`]
+//! Reading order: [`type_labels`] and [`encoding`] (our types and their encoding), [`log_store`], [`state_machine`] and [`apply`]
 //! (committed entries), [`wire`] and [`network`] (messages), [`group`] (a running group), [`purge`] (log truncation).
 
 pub(crate) mod apply;
-mod catching_up;
 pub(crate) mod command;
 pub(crate) mod encoding;
 pub(crate) mod full_disks;
@@ -15,12 +14,13 @@ pub(crate) mod last_contact;
 pub(crate) mod lazy_commit;
 pub(crate) mod lazy_replication;
 mod leader;
+mod log_retention;
 pub(crate) mod log_store;
-pub(crate) mod machine;
 pub(crate) mod network;
 pub(crate) mod purge;
 #[cfg(feature = "seeded_bugs")]
 pub(crate) mod seeded;
+pub(crate) mod state_machine;
 #[cfg(test)]
 mod suite_test;
 pub(crate) mod target;

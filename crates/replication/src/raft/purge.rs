@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::error::RETRY_AFTER;
-use crate::raft::catching_up::CatchingUp;
 use crate::raft::group::Group;
+use crate::raft::log_retention::CatchingUp;
 use crate::raft::types::RaftLogId;
 
 /// How long openraft may take to record a snapshot.

@@ -11,7 +11,7 @@ use storage::log::{SeededBug, Wal};
 use topology::moves::{Layout, NodeCapacity};
 
 use crate::raft::log_store::to_wal_log_id;
-use crate::raft::machine::Raft;
+use crate::raft::state_machine::Raft;
 use crate::raft::target::Target;
 
 /// `UnprovenReads`: returns the applied index of a replica that believes it is the leader, without

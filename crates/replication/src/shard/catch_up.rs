@@ -26,7 +26,7 @@ use crate::error::RETRY_AFTER;
 use crate::messages::{Request, Response};
 use crate::raft::group::Group;
 use crate::raft::install::{FetchedSnapshot, snapshot_log_id, snapshot_mark};
-use crate::raft::machine::VirtualSnapshot;
+use crate::raft::state_machine::VirtualSnapshot;
 use crate::raft::target::Target;
 use crate::raft::types::{RaftVote, SnapshotMeta, Types};
 use crate::shard::LocalShards;

@@ -1,7 +1,7 @@
 //! This node's shard replicas: writes, reads, catch-up and consistency checks.
 //!
 //! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard), [`leader`] (other leader
-//! operations), [`catch_up`] (snapshot transfer), [`compare`], [`contents`] and [`quarantine`] (consistency), [`corruption`],
+//! operations), [`catch_up`] (snapshot transfer), [`state_comparison`], [`day_digests`] and [`quarantine`] (consistency), [`corruption`],
 //! [`file_repair`], [`status`], [`tsdb_status`], [`wait_for_replica`], [`restarts`], [`group_shards_by_node`] and [`placement_report`].
 
 use std::collections::BTreeMap;
@@ -17,33 +17,33 @@ use crate::context::Context;
 use crate::error::RETRY_AFTER;
 use crate::maintenance::disk_size::DiskSize;
 use crate::maintenance::retention_report::UnaffectedDays;
-use crate::shard::compare::DivergedReplicas;
-use crate::shard::contents::Digests;
+use crate::shard::day_digests::Digests;
 use crate::shard::quarantine::Quarantine;
-use crate::shard::ready::LaggingReplicas;
+use crate::shard::readiness::LaggingReplicas;
 use crate::shard::restarts::Restarts;
 use crate::shard::route::Router;
+use crate::shard::state_comparison::DivergedReplicas;
 use crate::shard::status::Connectivity;
 use crate::shard::write::{PendingBytes, ShardHandle};
 use corruption::CorruptReplicas;
 
 pub(crate) mod admission;
 pub(crate) mod catch_up;
-pub(crate) mod compare;
-pub(crate) mod contents;
 pub(crate) mod corruption;
+pub(crate) mod day_digests;
 pub(crate) mod file_repair;
 mod late_admission;
 pub(crate) mod leader;
 pub(crate) mod placement;
 pub(crate) mod placement_report;
 pub(crate) mod quarantine;
-pub(crate) mod ready;
+pub(crate) mod readiness;
 pub(crate) mod restarts;
 pub(crate) mod route;
 #[cfg(test)]
 mod route_test;
 pub(crate) mod start;
+pub(crate) mod state_comparison;
 pub(crate) mod status;
 pub(crate) mod tsdb_status;
 pub(crate) mod write;

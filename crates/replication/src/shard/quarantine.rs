@@ -28,7 +28,7 @@ use crate::raft::group::Group;
 use crate::raft::install;
 use crate::raft::target::Target;
 use crate::shard::start::{serve_when_caught_up, start_replica};
-use crate::shard::{LocalShards, ShardState, catch_up, compare};
+use crate::shard::{LocalShards, ShardState, catch_up, state_comparison};
 
 /// The delay between two attempts to rebuild a quarantined replica.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -217,7 +217,7 @@ pub(crate) async fn quarantine_replica(
     // From now on all reads from the replica fail, including those of running queries.
     shard.block_reads(Some(reason.clone()));
     local.context.metrics.quarantines.inc();
-    compare::update_divergence_metrics(local);
+    state_comparison::update_divergence_metrics(local);
     tracing::error!(shard = id.0, replica, index = record.index, %reason, "quarantining a replica");
 
     let task_record = record.clone();
@@ -289,7 +289,7 @@ async fn try_rebuild(
         group
     } else {
         save_diverged_state(local, &shard, &record).await;
-        let others = compare::other_members(&group);
+        let others = state_comparison::other_members(&group);
         let from = pick_snapshot_source(&group, &others, &record, attempt)
             .ok_or_else(|| failed(&"no healthy replica is known"))?;
         replace_state_from_peer(local, id, &group, from).await?
@@ -308,7 +308,7 @@ async fn try_rebuild(
     removed.await.map_err(|error| failed(&error))?.map_err(|error| failed(&error))?;
 
     local.quarantine.records.lock().remove(&replica.0);
-    compare::update_divergence_metrics(local);
+    state_comparison::update_divergence_metrics(local);
     shard.block_reads(None);
     group.raft().runtime_config().elect(true);
     tracing::info!(shard = id.0, "a replica matches the quorum again and leaves quarantine");
@@ -373,7 +373,7 @@ async fn catch_up_and_verify(context: &Context, group: &Group) -> Result<bool, R
     let failed = |reason: &dyn std::fmt::Display| ReplicationError::group(&group.name, reason);
     let caught_up = tokio::time::timeout(CATCH_UP_TIMEOUT, group.wait_caught_up()).await;
     caught_up.map_err(|_| failed(&"it does not catch up"))?.map_err(|error| failed(&error))?;
-    compare::matches_quorum(context, group).await.map_err(|error| failed(&error))
+    state_comparison::matches_quorum(context, group).await.map_err(|error| failed(&error))
 }
 
 /// Picks the node to fetch a snapshot from. Successive attempts cycle through the healthy replicas,

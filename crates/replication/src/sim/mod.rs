@@ -4,21 +4,21 @@
 //! the simulation ticks. A seed therefore reproduces a run message by message. docs/internals/faults.md lists
 //! the real and the simulated parts.
 //!
-//! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`lease`] and [`check`]
+//! Reading order: [`entropy`] (determinism), [`net`], [`node`], [`client`], [`lease`] and [`invariants`]
 //! (invariants), [`faults`], [`world`] (a run). Each run is a separate process; this file starts
 //! the runs, compares them and summarizes.
 
-mod check;
 mod client;
 mod corruption;
 mod entropy;
 mod faults;
+mod invariants;
 mod lease;
 mod log;
-mod moving;
 mod net;
 mod node;
-mod versions;
+mod replica_moves;
+mod rolling_upgrade;
 mod world;
 
 use std::collections::BTreeMap;
@@ -196,9 +196,9 @@ fn stale_disk_is_detected_and_trusting_it_loses_acknowledged_writes() {
 #[test]
 fn power_cut_at_any_step_of_a_move_neither_loses_nor_duplicates_samples() {
     std::thread::scope(|scope| {
-        for victim in moving::Victim::ALL {
+        for victim in replica_moves::Victim::ALL {
             scope.spawn(move || {
-                for step in moving::Step::ALL {
+                for step in replica_moves::Step::ALL {
                     let dir = scratch_dir();
                     let moved =
                         World::new(Options::with_joining_node(), dir.path()).crash_while_moving(step, victim);

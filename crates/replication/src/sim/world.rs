@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 #[cfg(feature = "seeded_bugs")]
 use storage::log::SeededBug;
 
-use super::check::Checker;
 use super::client::{History, VisibleSamples, read_all};
 use super::entropy::Rng;
 use super::faults::{self, FaultAction, FaultEnd, Kind, inject_fault};
+use super::invariants::Checker;
 use super::lease::AcknowledgedCounts;
 use super::net::Net;
 use super::node::{Backup, ClockDrift, LARGE_DISK, ShutdownKind, SimNode, node_config};

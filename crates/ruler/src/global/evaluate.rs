@@ -9,11 +9,11 @@ use model::seam::BoxFuture;
 use parking_lot::Mutex;
 
 use super::Coverage;
+use crate::evaluation::{AlertState, Outcome, RuleState, VALID_PERIODS, outcome_without_result};
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::rule::Rule;
 use crate::sample::Sample;
 use crate::scope::RuleScope;
-use crate::step::{AlertState, Outcome, RuleState, VALID_PERIODS, outcome_without_result};
 use crate::templates::TemplateEnvironment;
 
 const RETRY_AFTER: Duration = Duration::from_secs(5);

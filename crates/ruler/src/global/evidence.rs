@@ -10,7 +10,7 @@ use model::Labels;
 use model::scope::REGION_LABEL;
 use promql::{Expr, ExprKind};
 
-use crate::step::{Alert, AlertState};
+use crate::evaluation::{Alert, AlertState};
 
 /// The regions that contributed to one query result, and those that are missing from it.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -10,8 +10,8 @@ use model::scope::REGION_LABEL;
 use promql::quote::quote;
 
 use super::sources::Sources;
+use crate::evaluation::RuleState;
 use crate::group::RunningGroup;
-use crate::step::RuleState;
 
 const MINUTE: i64 = 60_000;
 /// Bounds for how long to wait for a backlog, in ms. A series that has not resumed after twice the

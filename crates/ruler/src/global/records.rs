@@ -14,12 +14,12 @@ use model::{Labels, METRIC_NAME, Matcher, TimeRange, is_stale};
 use serde_json::json;
 
 use super::Evidence;
+use crate::evaluation::{Alert, AlertState, RuleState};
 use crate::group::RunningGroup;
 use crate::keep_firing::rule_prefixes;
 use crate::restore::LastSample;
 use crate::resume::state_from_alert_series;
 use crate::rule::{Group, Rule};
-use crate::step::{Alert, AlertState, RuleState};
 
 /// A longer gap between two evaluations may hide an outage of a region, in ms.
 const MAX_EVALUATION_GAP: i64 = 10_000;

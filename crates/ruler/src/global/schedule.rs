@@ -11,8 +11,8 @@ use model::seam::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use crate::batching::may_read_output;
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
-use crate::order::may_read_output;
 use crate::templates::TemplateEnvironment;
 use crate::{Health, RuleScope};
 

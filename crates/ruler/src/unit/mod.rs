@@ -18,11 +18,11 @@ use promql::{ParseOptions, parse_metric, parse_series};
 pub use file::{AlertTest, ExpectedSample, ExprTest, TestFile, TestGroup, parse};
 pub use text::histogram_literal;
 
+use crate::evaluation::{AlertState, EvaluationTime, Step, evaluate_rule};
 use crate::restore::GroupState;
 use crate::rule::{Defaults, Group};
 use crate::sample::{Sample, SampleValue};
 use crate::scope::RuleScope;
-use crate::step::{AlertState, EvaluationTime, Step, evaluate_rule};
 use crate::templates::{TemplateEnvironment, TemplateQueryResults};
 
 /// Evaluates expressions over series in memory.

@@ -27,7 +27,7 @@ const SOURCE_FAILURE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A request for the targets of a job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TargetsRequest {
-    /// The job, see [`crate::share::job_id`].
+    /// The job, see [`crate::sharding::job_id`].
     pub(crate) job: u64,
     /// The fingerprint of the requester's job configuration.
     pub(crate) fingerprint: u64,

@@ -8,7 +8,7 @@ use model::seam::TargetStatus;
 use model::{Labels, MetricMetadata, NodeId};
 
 use super::{ActiveTarget, DiscoveredTarget, Pool};
-use crate::share::Ownership;
+use crate::sharding::Ownership;
 use crate::target::{Target, redacted_labels};
 use crate::target_loop::Health;
 

@@ -11,12 +11,12 @@ use model::seam::{Clock, SystemClock};
 use prometheus_client::registry::Registry;
 use query::Frontend;
 
+use super::no_store::NoStore;
 use super::node::{Signals, api_settings, query_config, scrape_external_url, self_scrape_metrics, url_path};
 use super::operator::{self, Operator};
 use super::remote_write::RemoteWriteRole;
 use super::standalone::{self, Components, Mode};
 use super::start;
-use super::storeless::NoStore;
 
 struct Agent {
     scraper: Arc<scrape::Manager>,

@@ -169,7 +169,7 @@ impl Alerting {
         }
 
         let clients = self.senders.prepare_clients(&config)?;
-        let digest = super::agreement::alertmanager_digest(loaded, &config.templates);
+        let digest = super::config_comparison::alertmanager_digest(loaded, &config.templates);
         let external_labels = Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();
         Ok(PreparedAlerting {
             config,

@@ -9,10 +9,10 @@ use model::seam::{Clock, SystemClock};
 use prometheus_client::registry::Registry;
 use query::{Frontend, LocalCluster, Regions, Tenancy};
 
+use super::no_store::NoStore;
 use super::node::{Signals, api_settings, query_config, url_path};
 use super::standalone::{self, Components, Mode};
 use super::start;
-use super::storeless::NoStore;
 
 struct StandaloneFrontend {
     frontend: Frontend,

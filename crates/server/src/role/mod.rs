@@ -2,24 +2,24 @@
 //! samples, or a standalone `frontend`, which only queries regions.
 
 mod agent;
-mod agreement;
 mod alerting;
 mod availability;
+mod config_comparison;
 mod frontend;
+mod no_store;
 mod node;
-mod notify;
 mod operator;
 mod peering;
 mod process;
 mod remote_write;
-mod restored;
+mod restore_guard;
 mod roles;
 mod rules;
 mod scraping;
 mod standalone;
 mod start;
 mod statefulset;
-mod storeless;
+mod systemd;
 mod ui;
 mod web;
 

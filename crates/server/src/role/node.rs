@@ -28,26 +28,26 @@ use replication::data_dir::MembershipState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::agreement::ConfigComparison;
 use super::availability::Availability;
+use super::config_comparison::ConfigComparison;
 use super::operator::Operator;
 use super::process::ReloadState;
 use super::remote_write::RemoteWriteRole;
-use super::restored::RestoreGuard;
+use super::restore_guard::RestoreGuard;
 use super::roles::Roles;
 use super::rules::{ClusterServices, Rules};
 use super::scraping::ScrapeCoordination;
 use super::start::{self, Startup};
 use super::statefulset::StatefulSet;
 
+mod api_state;
 mod backups;
-mod interface;
 mod peer_lists;
 mod reload;
 pub(super) mod retention;
 mod rule_sink;
+mod shutdown;
 mod statistics;
-mod stop;
 mod usage;
 
 /// The active configuration, and the components to which a reload applies a new one.
@@ -242,7 +242,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         initial_fingerprint,
     });
 
-    let parts = interface::ApiComponents::new(&node, registry, sink, settings, start_ms);
+    let parts = api_state::ApiComponents::new(&node, registry, sink, settings, start_ms);
     // This cannot fail: the cell is set only here.
     let _ = final_registry.set(Arc::clone(&parts.registry));
     Box::pin(serve(&node, parts, listeners, signals, horizon_known)).await
@@ -252,7 +252,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
 /// must stop or restart.
 async fn serve(
     node: &Arc<RunningNode>,
-    parts: interface::ApiComponents,
+    parts: api_state::ApiComponents,
     listeners: Vec<tokio::net::TcpListener>,
     signals: Signals,
     horizon_known: tokio::sync::oneshot::Receiver<()>,
@@ -261,7 +261,7 @@ async fn serve(
     let metrics = parts.metrics.clone();
     let readiness = Arc::clone(&parts.readiness);
     let stop = parts.stop.clone();
-    let state = interface::build_api_state(node, parts);
+    let state = api_state::build_api_state(node, parts);
     rules.register_forward_handler(api::ForwardedRequestHandler::new(state.clone()));
 
     let drained = CancellationToken::new();
@@ -270,7 +270,7 @@ async fn serve(
     tracing::info!(address = %first_address, "serving HTTP; not ready yet");
     // Notify systemd before the node is ready: a cluster node waits for its peers, and the command
     // that starts it must not.
-    super::notify::send_state("READY=1");
+    super::systemd::send_state("READY=1");
 
     let started = async {
         tokio::select! {

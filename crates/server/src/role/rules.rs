@@ -32,10 +32,10 @@ use self::coordination::RuleCoordination;
 use self::identity::{RuleFile, RuleFileAliases};
 pub(super) use self::quorum_alert::NAME as QUORUM_ALERT;
 use self::stored::StoredRuleGroups;
-use super::agreement::config_digest;
 use super::alerting::{self, Alerting, GlobalGroups, external_url};
 use super::availability::Availability;
-use super::restored::RestoreGuard;
+use super::config_comparison::config_digest;
+use super::restore_guard::RestoreGuard;
 use super::roles::Roles;
 
 /// How long applying a configuration waits for the cluster to record the identities of new rule

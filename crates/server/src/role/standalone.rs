@@ -15,12 +15,12 @@ use model::seam::{Clock, SampleSink};
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
+use super::no_store::NoStore;
 use super::node::{RELOAD_FAILED, STOPPING, Signals, external_labels, flag_values, process_info};
 use super::operator::Operator;
 use super::process::{ProcessMetrics, ReloadState};
 use super::start::{self, Startup, load_config};
-use super::storeless::NoStore;
-use super::{notify, web};
+use super::{systemd, web};
 
 /// The behaviour that differs between an agent and a standalone frontend.
 pub(super) trait Mode: Send + Sync + 'static {
@@ -236,14 +236,14 @@ pub(super) async fn serve<M: Mode>(
     let drained = CancellationToken::new();
     let server = start::spawn_http_server(listeners, state, metrics, &flags, &web, &drained);
     readiness.set(ReadyState::Ready);
-    notify::send_state("READY=1");
+    systemd::send_state("READY=1");
     let addresses = flags.listen.iter().map(SocketAddr::to_string).collect::<Vec<_>>();
     tracing::info!(address = %addresses.first().map_or("", String::as_str), all = %addresses.join(","), "ready to serve in {} mode", M::NAME);
     running.reload_until_stopped(signals, &stop, initial_fingerprint).await;
 
     tracing::info!("stopping: no new scrapes and requests");
     readiness.set(ReadyState::Stopping);
-    notify::send_state("STOPPING=1");
+    systemd::send_state("STOPPING=1");
     running.notifications.set_active(STOPPING, true, clock.now_ms());
     scraper.shutdown().await;
     running.notifications.close();

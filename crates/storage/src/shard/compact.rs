@@ -1,11 +1,11 @@
 //! Background work on stored data: compaction, day files, retention, removal of deleted samples, eviction of inactive series,
 //! and checks for corruption.
 
-pub(super) mod check;
-pub(super) mod clean;
 mod day_files;
 pub(super) mod evict;
 pub(super) mod merge;
+pub(super) mod purge_deleted;
 mod rewrite;
+pub(super) mod scrub;
 pub(super) mod shared;
 mod space;

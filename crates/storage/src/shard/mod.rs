@@ -49,7 +49,7 @@ use write::lookup::SampleLookup;
 use write::outcome::{ApplyError, ApplyScratch};
 use write::planner::Planner;
 
-pub use compact::check::{CheckedUpTo, Digest, DigestBuilder};
+pub use compact::scrub::{CheckedUpTo, Digest, DigestBuilder};
 pub(crate) use compact::shared::SharedCompaction;
 pub(crate) use keys::{PageKey, StateRecordKind, describe_state, file_key, parse_file_key};
 pub(crate) use load::source_of_series;
@@ -228,7 +228,9 @@ impl Shard {
         // For the remaining tombstones, it is unknown whether the database files were already
         // compacted.
         let has_tombstone = |day: &i64| {
-            head.tombstones.iter().any(|t| read::pick::ranges_overlap(t.range, read::pick::day_range(*day)))
+            head.tombstones
+                .iter()
+                .any(|t| read::selection::ranges_overlap(t.range, read::selection::day_range(*day)))
         };
         let uncompacted: BTreeSet<i64> = days.stored.read().keys().copied().filter(has_tombstone).collect();
         let durable = (mark.index, mark.bytes.clone());

@@ -12,7 +12,7 @@ use model::seam::{QueryBudget, SelectRequest};
 use model::{Failure, Labels, Matcher, TenantId, TimeRange};
 use parking_lot::{Condvar, Mutex, RwLockReadGuard};
 
-use super::read::pick::ranges_overlap;
+use super::read::selection::ranges_overlap;
 use super::{Shard, State};
 use crate::StorageError;
 use crate::entry::Decision;

@@ -1,20 +1,20 @@
-//! The write path. The leader plans batches into one log entry (`planner`, `plan_*`, `ha_*`, `decide`); every replica applies it
+//! The write path. The leader plans batches into one log entry (`planner`, `plan_*`, `ha_*`, `plan_decisions`); every replica applies it
 //! (`apply`) and seals closed tiles into pages (`seal`).
 
 pub(super) mod apply;
 pub(super) mod apply_write;
-pub(super) mod decide;
 mod delta_receipt;
 mod ha_batch;
 mod ha_churn;
+mod ha_dedup;
 mod ha_failed_scrapes;
-mod ha_judge;
 mod ha_pair;
 mod ha_scrapes;
 mod ha_series;
 pub(super) mod lookup;
 pub(super) mod outcome;
 pub(super) mod plan_batch;
+pub(super) mod plan_decisions;
 pub(super) mod plan_deltas;
 pub(super) mod plan_extras;
 pub(super) mod plan_order;

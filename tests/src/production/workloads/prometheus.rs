@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::peer::{ChildGuard, start_prometheus};
 use crate::production::client::{Api, Request};
 use crate::production::wait::{now_ms, wait_for};
-use crate::stubs::{METRIC, Stubs};
+use crate::scrape_targets::{METRIC, Stubs};
 use crate::tls::{PASSWORD, Security, User};
 
 const TARGETS: usize = 20;

@@ -7,7 +7,7 @@ use super::Workload;
 use crate::production::client::Api;
 use crate::production::config::Config;
 use crate::production::wait::{now_ms, wait_for};
-use crate::stubs::{METRIC, Stubs};
+use crate::scrape_targets::{METRIC, Stubs};
 
 const TARGETS: usize = 6;
 const INTERVAL_MS: i64 = 2_000;

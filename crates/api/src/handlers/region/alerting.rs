@@ -1,7 +1,7 @@
 //! The Alertmanager API over all regions: the default on a standalone frontend, and elsewhere with `all_regions=true`.
 
 mod other_stores;
-mod reach;
+mod region_matchers;
 mod silences;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,7 @@ use model::{Labels, Matcher, TenantId};
 use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
 
-pub(crate) use self::reach::is_region_matcher;
+pub(crate) use self::region_matchers::is_region_matcher;
 use super::lists::{add_region_label, array_field_mut, is_global};
 use super::sources::{self, ListSource};
 use super::{MISSING_REGIONS_HEADER, frontend_for_region_request, with_missing_regions_header};
@@ -105,12 +105,15 @@ type Responses<'s> = Vec<(&'s ListSource, Value)>;
 
 /// Whether the matchers on the region allow `source`. A federation decides for its own regions.
 fn allows_region(matchers: &[Matcher], source: &ListSource) -> bool {
-    source.is_federation || reach::allows_local(matchers, &source.name)
+    source.is_federation || region_matchers::allows_local(matchers, &source.name)
 }
 
 /// Whether the matchers on the region allow a global alert, as they would in a silence.
 fn allows_source_region(matchers: &[Matcher], alert: &Value) -> bool {
-    reach::allows_global(matchers, alert["labels"][SOURCE_REGION_LABEL].as_str().unwrap_or_default())
+    region_matchers::allows_global(
+        matchers,
+        alert["labels"][SOURCE_REGION_LABEL].as_str().unwrap_or_default(),
+    )
 }
 
 impl AllRegions {

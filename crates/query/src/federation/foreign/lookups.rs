@@ -12,7 +12,7 @@ use super::json::{
 };
 use super::session::{Fields, Session};
 use crate::StoreKind;
-use crate::federation::external::matches_all;
+use crate::federation::external_labels::matches_all;
 
 #[derive(Deserialize)]
 struct ExemplarsJson {

@@ -17,7 +17,7 @@ use super::replica_label::split_by_replica_label;
 use super::session::{Fields, Session};
 use crate::StoreKind;
 use crate::federation::download::{Charge, TRUNCATED};
-use crate::federation::external::matches_all;
+use crate::federation::external_labels::matches_all;
 use crate::federation::link::RegionRequest;
 use crate::federation::replicas;
 

@@ -12,7 +12,7 @@ use model::{Code, Failure, Labels, MatchOp, Matcher, TimeRange};
 use super::Store;
 use super::session::Session;
 use crate::Warnings;
-use crate::federation::external::{ExternalLabels, matches_all};
+use crate::federation::external_labels::{ExternalLabels, matches_all};
 
 /// The matchers of one remote read, and the replica labels that it adds.
 pub(super) struct ReplicaRead {

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
 use super::json::Envelope;
-use crate::federation::external::ExternalLabels;
+use crate::federation::external_labels::ExternalLabels;
 use crate::federation::identity::Identity;
 use crate::federation::link::{Link, RegionRequest};
 use crate::{StoreKind, StorePushdown};

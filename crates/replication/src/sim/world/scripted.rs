@@ -93,7 +93,7 @@ impl World {
         self.wait_until("it is in quarantine", |world| is_quarantined(world))?;
 
         let parts = self.nodes[victim_index].parts().ok_or("it has ended")?;
-        if crate::shard::ready::unready_reason(&parts.local)
+        if crate::shard::readiness::unready_reason(&parts.local)
             .is_none_or(|reason| !reason.contains("quarantine"))
         {
             return Err("its node is ready".to_owned());

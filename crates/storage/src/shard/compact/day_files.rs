@@ -10,7 +10,7 @@ use crate::day_file::{DayFile, DayReader, format_date, name_prefix};
 use crate::head::day_of;
 use crate::shard::Shard;
 use crate::shard::expired::expired_in_file;
-use crate::shard::read::pick::{day_range, ranges_overlap};
+use crate::shard::read::selection::{day_range, ranges_overlap};
 
 /// The number of maintenance steps before a failed day is retried: about an hour.
 const RETRY_STEPS: u64 = 720;

@@ -11,7 +11,7 @@ use model::seam::{QueryBudget, SelectRequest, SeriesData, Windows};
 use model::{Failure, Histogram, LogIndex, TimeRange, is_stale};
 
 use super::page_cache::StoredPages;
-use super::pick::{SampleLocation, clip_to_retention, day_range, ranges_overlap};
+use super::selection::{SampleLocation, clip_to_retention, day_range, ranges_overlap};
 use crate::day_file::{DayFile, DayReader};
 use crate::head::Tombstone;
 use crate::head::extras::Extras;

@@ -10,7 +10,9 @@ use model::seam::SelectRequest;
 use model::{Failure, TimeRange};
 use roaring::RoaringBitmap;
 
-use super::pick::{SampleLocation, SelectedSeries, index_failure, is_day_within, may_have_deleted_samples};
+use super::selection::{
+    SampleLocation, SelectedSeries, index_failure, is_day_within, may_have_deleted_samples,
+};
 use crate::codec::put_bytes;
 use crate::day_file::DayFile;
 use crate::head::Tombstone;

@@ -10,8 +10,8 @@ use model::seam::{
 };
 use model::{Exemplar, Failure, Histogram, Labels, LogIndex, MetricMetadata, StringSet, TenantId};
 
-use super::pick::{SelectedSeries, clip_to_retention};
 use super::samples::{MemoryCharge, SampleReader};
+use super::selection::{SelectedSeries, clip_to_retention};
 use crate::page::{Precedence, join_parts};
 use crate::shard::Shard;
 

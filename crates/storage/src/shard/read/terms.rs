@@ -9,11 +9,11 @@ use std::sync::Arc;
 use model::seam::{SelectRequest, Terms};
 use model::{Failure, StringSet, TimeRange};
 
-use super::pick::{
+use super::samples::MemoryCharge;
+use super::selection::{
     Presence, SampleLocation, clip_to_retention, day_range, index_failure, is_day_within, locate_series,
     may_have_deleted_samples, presence_in_range,
 };
-use super::samples::MemoryCharge;
 use crate::head::{Tombstone, day_of};
 use crate::index::{IndexError, SeriesIndex, SharedIndex, Witnesses};
 use crate::retention::SeriesFloors;

@@ -6,7 +6,7 @@
 //! |---|---|
 //! | is within a scrape interval of a committed one, or within two and would make a counter decrease | covered, and dropped |
 //! | is not covered, and older than the newest one | stored out of order, to fill the gap |
-//! | is not covered, and newer | stored if the replica may take over the series; otherwise see [`super::ha_judge`] |
+//! | is not covered, and newer | stored if the replica may take over the series; otherwise see [`super::ha_dedup`] |
 //!
 //! A staleness marker ends the series only if no replica still scrapes it, or if the marker's scrape succeeded.
 //!

@@ -2,7 +2,7 @@
 //!
 //! If one sample has to wait for the active replica, the whole batch is rejected and its router
 //! sends it again. The sender gets no response meanwhile, so its WAL is the buffer from which a
-//! failover continues. Dropped samples never reach the log. [`super::ha_judge`] decides which
+//! failover continues. Dropped samples never reach the log. [`super::ha_dedup`] decides which
 //! samples wait; those that come through a relay do not.
 
 use hashbrown::HashMap;
@@ -11,7 +11,7 @@ use model::{Labels, STALE_NAN_BITS, Sample, SeriesRef, ShardId, TenantId};
 
 use super::ha_batch::{PairBatch, SeriesKey, parts_by_pair};
 use super::ha_churn::{DeferredMarker, FirstSamples};
-use super::ha_judge::PairDeduplicator;
+use super::ha_dedup::PairDeduplicator;
 use super::ha_pair::{FAILOVER_MS, PairState};
 use super::ha_series::{PairSeries, SeriesState};
 use super::lookup::SampleLookup;

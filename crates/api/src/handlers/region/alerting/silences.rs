@@ -1,4 +1,4 @@
-//! Silences over regions. One silence has the same ID in each region. Clients restrict it by [matchers](super::reach),
+//! Silences over regions. One silence has the same ID in each region. Clients restrict it by [matchers](super::region_matchers),
 //! which are stored as its [`SilenceScope`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use model::{Matcher, TenantId};
 use query::REGION_LABEL;
 use serde_json::{Value, json};
 
-use super::reach::{GlobalReach, allows_global, is_region_matcher, region_matchers};
+use super::region_matchers::{GlobalReach, allows_global, is_region_matcher, region_matchers};
 use super::{AllRegions, ListSource, RequestRejection, Responses, allows_region};
 use crate::handlers::alertmanager::flag_or_true;
 use crate::handlers::alertmanager::silences::{

@@ -10,8 +10,8 @@ use model::seam::{Projection, QueryBudget, SelectRequest};
 use model::{Failure, Labels, TenantId, TimeRange};
 use roaring::RoaringBitmap;
 
-use super::pick::{SampleLocation, SelectedSeries, index_failure};
 use super::samples::MemoryCharge;
+use super::selection::{SampleLocation, SelectedSeries, index_failure};
 use crate::head::Tombstone;
 use crate::head::source::NO_SERIES;
 use crate::index::SeriesIndex;

@@ -15,7 +15,7 @@ use crate::head::source::NO_SERIES;
 use crate::kv::{Batch, Family, scan_prefix};
 use crate::page::{Mask, MergeInput, PageReader, compact_pages};
 use crate::shard::keys::{self, PageKey, StateKind};
-use crate::shard::read::pick::{day_range, ranges_overlap};
+use crate::shard::read::selection::{day_range, ranges_overlap};
 use crate::shard::{CleanupStats, Shard};
 
 /// Refs of series that are no longer in the head, by source and slot.

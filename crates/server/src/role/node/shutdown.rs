@@ -8,7 +8,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{RunningNode, STOPPING};
-use crate::role::notify;
+use crate::role::systemd;
 
 /// The deadline for stopping scrapes, rules and notifications. All deadlines count from the start
 /// of the shutdown.
@@ -55,7 +55,7 @@ impl RunningNode {
         tracing::info!("stopping: no new scrapes and requests, then everything is flushed");
         let started = Instant::now();
         if !will_restart {
-            notify::send_state("STOPPING=1");
+            systemd::send_state("STOPPING=1");
             start_watchdog();
         }
         self.notifications.set_active(STOPPING, true, self.clock.now_ms());

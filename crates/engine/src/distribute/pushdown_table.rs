@@ -1,6 +1,6 @@
 //! The pushdown table: where each construct may run. It is exhaustive: every kind of function (declared in
 //! `promql::functions`), every aggregation and every other construct of the language has exactly one row, and
-//! `walk.rs` pushes nothing that the table does not allow.
+//! `planner.rs` pushes nothing that the table does not allow.
 //!
 //! A frontend treats a region as a region treats a node with its shards, so the same table applies to both.
 

@@ -434,5 +434,5 @@ impl RunningGroup {
 }
 
 #[cfg(test)]
-#[path = "turn_test.rs"]
+#[path = "scheduler_test.rs"]
 mod tests;

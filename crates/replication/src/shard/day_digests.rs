@@ -18,7 +18,7 @@ use storage::{Digest, Shard};
 
 use crate::context::Context;
 use crate::messages::{Request, Response, Verdict};
-use crate::shard::{LocalShards, ShardState, compare};
+use crate::shard::{LocalShards, ShardState, state_comparison};
 
 /// How long a node may take to respond to a request about digests.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
@@ -132,7 +132,7 @@ pub(crate) async fn compare_digests(local: &Arc<LocalShards>) {
             continue;
         }
 
-        let members = compare::other_members(&handle.group);
+        let members = state_comparison::other_members(&handle.group);
         for day in local.digests.unconfirmed_days(shard) {
             let Some(local_digest) =
                 local.digests.get(&handle.shard, day).filter(|_| comparisons.len() < MAX_DAYS_PER_COMPARISON)
@@ -166,7 +166,7 @@ pub(crate) async fn compare_digests(local: &Arc<LocalShards>) {
         let digests: BTreeMap<u64, Digest> = remote_digests.chain([(group.id.0, local_digest)]).collect();
         let Some(hashes) = comparable_hashes(&digests) else { continue };
 
-        match compare::judge_hashes(&compare::stable_voters(&group), &hashes) {
+        match state_comparison::judge_hashes(&state_comparison::stable_voters(&group), &hashes) {
             Verdict::Alike if digests.len() > members.len() => {
                 local.digests.agreed.lock().insert((shard, day));
             }

@@ -5,11 +5,11 @@ use model::seam::SelectRequest;
 use model::{Failure, TimeRange};
 use roaring::RoaringBitmap;
 
-use super::pick::{
+use super::samples::MemoryCharge;
+use super::selection::{
     Presence, SampleLocation, clip_to_retention, day_range, id_chunks, index_failure, is_day_within,
     locate_series, may_have_deleted_samples,
 };
-use super::samples::MemoryCharge;
 use crate::head::{Head, day_of};
 use crate::index::{LabelTable, SeriesIndex as _};
 use crate::shard::Shard;

@@ -441,5 +441,5 @@ fn take_alerts_to_send(
 }
 
 #[cfg(test)]
-#[path = "step_test.rs"]
+#[path = "evaluation_test.rs"]
 mod tests;

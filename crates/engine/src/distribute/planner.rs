@@ -6,8 +6,8 @@ use model::{Matcher, StepGrid, TimeRange};
 use promql::ast::{Extended, ValueType};
 use promql::functions::Action;
 
-use super::splits::{has_shardable_input, is_shardable};
-use super::table::{Rule, rule_for_construct};
+use super::pushdown_table::{Rule, rule_for_construct};
+use super::shardable::{has_shardable_input, is_shardable};
 use super::text::{PartText, selector_text};
 use super::{Part, PartKind, Plan, Pushdown, SharedSelectors, broadcast};
 use crate::eval::{info_matchers, info_time_shift, subquery_grid};

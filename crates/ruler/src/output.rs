@@ -12,9 +12,9 @@ use engine::distribute::RegionMask;
 use model::seam::{RejectReason, WriteBatch, WriteOrigin};
 use model::{Failure, Labels, LabelsBuilder, TenantId, stale_nan};
 
+use crate::evaluation::OutgoingAlert;
 use crate::group::{DueEvaluation, RuleResult, RunningGroup};
 use crate::sample::SampleValue;
-use crate::step::OutgoingAlert;
 use crate::templates::TemplateEnvironment;
 
 type Samples = Vec<(Labels, SampleValue)>;

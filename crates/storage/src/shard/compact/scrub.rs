@@ -16,7 +16,7 @@ use crate::head::{DAY_MS, Head, day_of};
 use crate::kv::{Family, prefix_end};
 use crate::retention::SeriesFloors;
 use crate::salvage::{check_index, check_page, describe_record};
-use crate::shard::read::pick::{day_range, ranges_overlap};
+use crate::shard::read::selection::{day_range, ranges_overlap};
 use crate::shard::{Shard, keys, persist};
 
 /// The memory limit in bytes for reading the series of one metric.

@@ -20,7 +20,7 @@ use super::target_updates::{
 };
 use super::{Pool, State};
 use crate::peer_request::{PeerRequest, VERSION};
-use crate::share::CoordinationStore;
+use crate::sharding::CoordinationStore;
 use crate::target::rebuild_node_local_target;
 use crate::wire::decode;
 

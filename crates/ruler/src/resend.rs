@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::evaluation::{AlertState, OutgoingAlert, VALID_PERIODS};
 use crate::global::Evidence;
 use crate::group::RunningGroup;
-use crate::step::{AlertState, OutgoingAlert, VALID_PERIODS};
 
 /// A timer that fires later than this means that the process was frozen, so its view of the group's
 /// ownership may be stale.

@@ -3,7 +3,7 @@
 
 use promql::ast::ValueType;
 
-use super::table::{Rule, construct, rule_for_construct, rule_for_function};
+use super::pushdown_table::{Rule, construct, rule_for_construct, rule_for_function};
 use crate::plan::{AggregateNode, BinaryNode, Call, Kind, Node};
 
 /// Whether a scalar or string expression reads no series.

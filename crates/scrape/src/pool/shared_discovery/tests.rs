@@ -10,7 +10,7 @@ use model::relabel::{Action, NameScheme, RelabelConfig, Rule};
 use model::seam::TargetsView as _;
 
 use super::*;
-use crate::share::tests::{NODES, TARGETS, TestCluster};
+use crate::sharding::tests::{NODES, TARGETS, TestCluster};
 use crate::{JobConfig, Manager};
 
 /// The number of additional targets, served last, that a relabelling rule drops.

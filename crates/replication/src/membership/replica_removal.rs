@@ -13,7 +13,7 @@ use storage::log::GroupId;
 
 use crate::membership::Membership;
 use crate::metrics::ShardLabel;
-use crate::shard::compare;
+use crate::shard::state_comparison;
 
 /// Closes and deletes the replicas that have left this node, in the background, with at most one
 /// task per shard.
@@ -98,7 +98,7 @@ async fn close_and_delete_replica(
     }
 
     local.quarantine.remove_record(replica.0).map_err(|error| Failure::internal(error.to_string()))?;
-    compare::update_divergence_metrics(local);
+    state_comparison::update_divergence_metrics(local);
     let label = ShardLabel { shard: shard.0 };
     context.metrics.lag.remove(&label);
     context.metrics.terms.remove(&label);

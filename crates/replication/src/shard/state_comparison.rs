@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::messages::{ComparisonRequest, ComparisonResult, Request, Response, Verdict};
 use crate::raft::group::Group;
 use crate::raft::target::Target;
-use crate::shard::{LocalShards, contents, quarantine};
+use crate::shard::{LocalShards, day_digests, quarantine};
 
 /// How long a member may take to apply the entry at which its leader compares states.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,7 +58,7 @@ pub(crate) fn spawn_comparison_loop(local: &Arc<LocalShards>) {
         while !local.context.stopping.load(Ordering::Relaxed) {
             tokio::time::sleep(local.context.config.compare_every).await;
             compare_state_hashes(&local).await;
-            contents::compare_digests(&local).await;
+            day_digests::compare_digests(&local).await;
         }
     });
 }

@@ -8,8 +8,8 @@ use promql::ast::{AggregateOp, Span};
 use xxhash_rust::xxh64::xxh64;
 
 use super::aggregate::Grouping;
-use super::merge::without_name;
 use super::meter::Meter;
+use super::name_removal::without_name;
 use super::{Evaluator, Sink};
 use crate::EvalError;
 use crate::column::{ABSENT, Column, Columns, is_absent};
