@@ -130,7 +130,9 @@ function groupsOf(labels, ofSlo) {
   const pairsOf = (/** @type {Sample} */ { metric }) =>
     Object.entries(metric).filter(([name]) => name !== "sloth_window" && name !== "sloth_problem" && !(name in labels));
   // A group that was never counted shows only in its problem.
-  const invalid = ofSlo("problems").map(pairsOf).filter((pairs) => pairs.length);
+  const invalid = ofSlo("problems")
+    .map(pairsOf)
+    .filter((pairs) => pairs.length);
   const groups = [...[...ofSlo("remaining"), ...ofSlo("burnRates"), ...ofSlo("events")].map(pairsOf), ...invalid];
   const distinct = new Map(groups.map((pairs) => [JSON.stringify(pairs), Object.fromEntries(pairs)]));
   const region = labels.__region__ ? { __region__: labels.__region__ } : undefined;
@@ -173,18 +175,22 @@ function alertsOf(labels, group, rules, firing, { sent, externalLabels, isExtern
   const defined = rules.map((rule) => predictLabels(rule, { ...labels, ...group }, externalLabels));
   const all = new Map([...firing.map(({ metric }) => metric), ...defined].map((alert) => [keyOf(alert), alert]));
 
-  return Promise.all([...all].map(async ([key, alert]) => {
-    const actual = sent.find((one) => one.labels.sloth_id === labels.sloth_id && keyOf(one.labels) === key && appliesTo(one.labels, group));
-    let receivers = actual?.receivers.map(({ name }) => name).filter(Boolean);
-    if (!receivers && defined.includes(alert)) receivers = await routeAlert(alert);
-    return {
-      name: alert.alertname,
-      severity: alert.sloth_severity,
-      isFiring: firing.some(({ metric }) => keyOf(metric) === key),
-      isMuted: actual?.status.state === "suppressed",
-      receivers: isExternal ? [...(receivers ?? []), "external Alertmanager"] : receivers,
-    };
-  }));
+  return Promise.all(
+    [...all].map(async ([key, alert]) => {
+      const actual = sent.find(
+        (one) => one.labels.sloth_id === labels.sloth_id && keyOf(one.labels) === key && appliesTo(one.labels, group),
+      );
+      let receivers = actual?.receivers.map(({ name }) => name).filter(Boolean);
+      if (!receivers && defined.includes(alert)) receivers = await routeAlert(alert);
+      return {
+        name: alert.alertname,
+        severity: alert.sloth_severity,
+        isFiring: firing.some(({ metric }) => keyOf(metric) === key),
+        isMuted: actual?.status.state === "suppressed",
+        receivers: isExternal ? [...(receivers ?? []), "external Alertmanager"] : receivers,
+      };
+    }),
+  );
 }
 
 /**
@@ -203,14 +209,20 @@ function entriesOf({ metric: labels, value: objective }, ofSlo, alerting) {
     /** @type {Samples} */
     const ofGroup = (name) => ofSlo(name).filter(({ metric }) => appliesTo(metric, group));
     return {
-      labels, group, objective, days,
+      labels,
+      group,
+      objective,
+      days,
       state: stateOf(ofGroup, ofSlo),
       remaining: ofGroup("remaining")[0]?.value,
       burnRate: ofGroup("burnRates")[0]?.value,
       coveredDays: coverage === undefined ? recordedDays : coverage * days,
       description: rules[0]?.annotations.slo_description ?? "",
       problems: ofGroup("problems").map(({ metric }) => metric.sloth_problem),
-      absentSelectors: ofSlo("absentSelectors").map(({ metric }) => ({ query: metric.sloth_query, selector: metric.sloth_selector })),
+      absentSelectors: ofSlo("absentSelectors").map(({ metric }) => ({
+        query: metric.sloth_query,
+        selector: metric.sloth_selector,
+      })),
       alerts: await alertsOf(labels, group, rules, ofGroup("firing"), alerting),
     };
   });
@@ -224,10 +236,12 @@ function entriesOf({ metric: labels, value: objective }, ofSlo, alerting) {
 function compareEntries(a, b) {
   const urgency = (/** @type {Entry} */ { alerts }) =>
     Math.max(0, ...alerts.filter(({ isFiring }) => isFiring).map(({ severity }) => (severity === "page" ? 2 : 1)));
-  return urgency(b) - urgency(a)
-    || STATES.indexOf(a.state) - STATES.indexOf(b.state)
-    || (a.remaining ?? 2) - (b.remaining ?? 2)
-    || a.labels.sloth_id.localeCompare(b.labels.sloth_id);
+  return (
+    urgency(b) - urgency(a) ||
+    STATES.indexOf(a.state) - STATES.indexOf(b.state) ||
+    (a.remaining ?? 2) - (b.remaining ?? 2) ||
+    a.labels.sloth_id.localeCompare(b.labels.sloth_id)
+  );
 }
 
 /**
@@ -245,10 +259,15 @@ export async function loadSlos(selected = {}) {
   for (const [position, name] of Object.keys(QUERIES).entries()) {
     /** @type {{metric: Labels, value: [number, string]}[]} */
     const result = responses[position].data.result;
-    bySlo[name] = Map.groupBy(result.map(({ metric, value }) => ({ metric, value: numberOf(value[1]) })), sloKey);
+    bySlo[name] = Map.groupBy(
+      result.map(({ metric, value }) => ({ metric, value: numberOf(value[1]) })),
+      sloKey,
+    );
   }
 
-  const pending = [...bySlo.objectives].flatMap(([key, [objective]]) => entriesOf(objective, (name) => bySlo[name].get(key) ?? [], alerting));
+  const pending = [...bySlo.objectives].flatMap(([key, [objective]]) =>
+    entriesOf(objective, (name) => bySlo[name].get(key) ?? [], alerting),
+  );
   const entries = (await Promise.all(pending)).filter(({ group }) => appliesTo(selected, group));
   const warnings = new Set(responses.flatMap((response) => response.warnings ?? []));
   if (alerting.error) warnings.add(`Failed to load the receivers of alerts: ${alerting.error}`);

@@ -17,7 +17,8 @@ const PROBLEMS = {
   impossible_ratio: "The error ratio is below 0 or above 1, so the queries do not count the same events.",
   unmatched_errors: "Errors are not counted: error_query returns series whose labels match no series of total_query.",
   missing_bucket: "Some series of the histogram lack the bucket, so it is unknown which of their events are good.",
-  missing_good_events: "There is traffic, but the good events have no series and no errors are counted. This may be an outage.",
+  missing_good_events:
+    "There is traffic, but the good events have no series and no errors are counted. This may be an outage.",
 };
 
 /** @param {Entry} entry */
@@ -36,7 +37,8 @@ const alertColor = ({ severity }) => (severity === "page" ? "bad" : "warn");
 function statePills(entry) {
   const href = `alerts?${new URLSearchParams({ search: `sloth_id=${entry.labels.sloth_id}` })}`;
   const firing = new Map(entry.alerts.filter(({ isFiring }) => isFiring).map((alert) => [alert.severity, alert]));
-  const pills = [...firing.values()].sort((a, b) => a.severity.localeCompare(b.severity))
+  const pills = [...firing.values()]
+    .sort((a, b) => a.severity.localeCompare(b.severity))
     .map((alert) => el("a", { class: `pill ${alertColor(alert)}`, href }, `${alert.severity} firing`));
   return pills.length && entry.state === "within budget" ? pills : [...pills, pill(stateColor(entry), entry.state)];
 }
@@ -52,7 +54,8 @@ function attainmentText({ remaining, objective, state }) {
 }
 
 /** @param {Entry} entry */
-const remainingText = ({ remaining, state }) => (remaining === undefined || state === "invalid" ? "–" : formatValue(remaining, "percentunit", 1));
+const remainingText = ({ remaining, state }) =>
+  remaining === undefined || state === "invalid" ? "–" : formatValue(remaining, "percentunit", 1);
 
 /** @param {Entry} entry */
 function budgetBar(entry) {
@@ -78,7 +81,10 @@ function periodText({ coveredDays, days }) {
 /** @param {Alert | undefined} alert */
 function receiverNodes(alert) {
   if (!alert?.receivers) return "–";
-  return [alert.receivers.length ? alert.receivers.join(", ") : pill("warn", "no receiver"), alert.isMuted && [" ", pill("info", "muted")]];
+  return [
+    alert.receivers.length ? alert.receivers.join(", ") : pill("warn", "no receiver"),
+    alert.isMuted && [" ", pill("info", "muted")],
+  ];
 }
 
 /** @param {Entry} entry */
@@ -101,8 +107,15 @@ function problemNotes({ problems, absentSelectors, state }) {
 function cellsOf(entry) {
   const { labels, group } = entry;
   const slo = String(new URLSearchParams({ sloth_id: labels.sloth_id, ...group }));
-  const name = el("a", { href: `slos?${new URLSearchParams({ slo })}` }, el("b", {}, labels.sloth_service), " / ", labels.sloth_slo);
-  const figure = (/** @type {string} */ caption, /** @type {unknown} */ content) => el("td", { class: "num", "data-caption": caption }, content);
+  const name = el(
+    "a",
+    { href: `slos?${new URLSearchParams({ slo })}` },
+    el("b", {}, labels.sloth_service),
+    " / ",
+    labels.sloth_slo,
+  );
+  const figure = (/** @type {string} */ caption, /** @type {unknown} */ content) =>
+    el("td", { class: "num", "data-caption": caption }, content);
   return [
     cell(name, badges(group)),
     cell(statePills(entry)),
@@ -129,13 +142,27 @@ export function sloTable(entries, withNotes) {
     seen.add(key);
     return notes.length ? [row, [el("td", { class: "said", colspan: row.length }, notes)]] : [row];
   });
-  return table(["SLO", "State", "#Objective", "#Attainment", "#Error budget remaining", "#Burn rate, 5m", "#Data in period", "Pages"], rows);
+  return table(
+    ["SLO", "State", "#Objective", "#Attainment", "#Error budget remaining", "#Burn rate, 5m", "#Data in period", "Pages"],
+    rows,
+  );
 }
 
 /** @param {Alert[]} alerts */
 function alertList(alerts) {
-  return el("ul", { class: "slo-alerts" }, alerts.map((alert) => el("li", {},
-    pill(alert.isFiring ? alertColor(alert) : "", `${alert.severity}${alert.isFiring ? " firing" : ""}`), ` ${alert.name} → `, receiverNodes(alert))));
+  return el(
+    "ul",
+    { class: "slo-alerts" },
+    alerts.map((alert) =>
+      el(
+        "li",
+        {},
+        pill(alert.isFiring ? alertColor(alert) : "", `${alert.severity}${alert.isFiring ? " firing" : ""}`),
+        ` ${alert.name} → `,
+        receiverNodes(alert),
+      ),
+    ),
+  );
 }
 
 /**
@@ -146,19 +173,47 @@ export function sloSummary(entry) {
   const { labels, group, description, alerts, burnRate = 0, remaining = 0 } = entry;
   const page = pageAlertOf(entry);
   const firing = alerts.filter(({ isFiring }) => isFiring);
-  const color = firing.length && stateColor(entry) !== "bad" ? alertColor(page?.isFiring ? page : firing[0]) : stateColor(entry);
-  const figure = (/** @type {string} */ caption, /** @type {unknown} */ value, /** @type {unknown} */ detail, isBad = false) =>
-    el("div", {}, el("dt", {}, caption), el("dd", { class: isBad ? "bad" : "" }, value), el("dd", { class: "soft" }, detail));
+  const color =
+    firing.length && stateColor(entry) !== "bad" ? alertColor(page?.isFiring ? page : firing[0]) : stateColor(entry);
+  const figure = (
+    /** @type {string} */ caption,
+    /** @type {unknown} */ value,
+    /** @type {unknown} */ detail,
+    isBad = false,
+  ) =>
+    el(
+      "div",
+      {},
+      el("dt", {}, caption),
+      el("dd", { class: isBad ? "bad" : "" }, value),
+      el("dd", { class: "soft" }, detail),
+    );
 
-  return el("section", { class: `card slo-summary ${color}` },
-    el("div", { class: "head" }, el("h2", {}, `${labels.sloth_service} / ${labels.sloth_slo}`), statePills(entry), badges(group)),
+  return el(
+    "section",
+    { class: `card slo-summary ${color}` },
+    el(
+      "div",
+      { class: "head" },
+      el("h2", {}, `${labels.sloth_service} / ${labels.sloth_slo}`),
+      statePills(entry),
+      badges(group),
+    ),
     description ? el("p", { class: "soft text" }, description) : null,
-    el("dl", {},
+    el(
+      "dl",
+      {},
       figure("Burn rate, 5m", burnRateText(entry), "1× lasts the period", burnRate > 1),
       figure("Budget remaining", remainingText(entry), budgetBar(entry), remaining < 0),
       figure("Objective", objectiveText(entry), `over ${entry.days ?? "–"} days`),
       figure("Attainment", attainmentText(entry), `data of ${periodText(entry)}`),
-      figure(page?.isFiring && !page.isMuted ? "Paging" : "A page goes to", receiverNodes(page), page?.name ?? "no page alert is known")),
+      figure(
+        page?.isFiring && !page.isMuted ? "Paging" : "A page goes to",
+        receiverNodes(page),
+        page?.name ?? "no page alert is known",
+      ),
+    ),
     problemNotes(entry),
-    alertList(alerts));
+    alertList(alerts),
+  );
 }
