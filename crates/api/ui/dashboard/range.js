@@ -11,7 +11,15 @@ export function timeOf(text, now, isEnd) {
   const [time, zone] = [new Date(now), isUtc() ? "UTC" : ""];
   const get = (part) => time[`get${zone}${part}`]();
   const set = (part, value) => time[`set${zone}${part}`](value);
-  const add = (unit, amount) => set(PARTS[unit], get(PARTS[unit]) + amount * (unit === "w" ? 7 : 1));
+  const add = (unit, amount) => {
+    // Elapsed time, because the local clock skips or repeats an hour when daylight saving time changes.
+    if ("hms".includes(unit)) return time.setTime(time.getTime() + amount * parseDuration(`1${unit}`));
+    const day = get("Date");
+    set(PARTS[unit], get(PARTS[unit]) + amount * (unit === "w" ? 7 : 1));
+    // Date overflows into the next month if the target month lacks this day; day 0 returns to its last day.
+    if ("yM".includes(unit) && get("Date") !== day) set("Date", 0);
+    return time.getTime();
+  };
   for (const [, amount, unit] of text.matchAll(/([+-]\d+|\/)(.)/g)) {
     if (amount !== "/") {
       add(unit, Number(amount));
