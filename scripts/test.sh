@@ -15,6 +15,7 @@ export CARGO_TERM_COLOR=never CARGO_TERM_QUIET=false
 in_process_targets=(distributed naive workspace)
 # Optional data beside the clone.
 shared=${ISOBAR_SHARED_DIR:-../shared}/data
+web_ui=crates/api/ui
 
 failed=0
 work=$(mktemp -d)
@@ -47,11 +48,18 @@ lint_scripts() {
     return "$status"
 }
 lint_web_ui() {
-    command -v npx >/dev/null || { skip lint "npx (Node.js) is not installed"; return; }
-    npx --yes eslint@9.39.5 --config crates/api/ui/eslint.config.js crates/api/ui || return
-    local typed
-    mapfile -t typed < <(grep -rlx --include='*.js' '// @ts-check' crates/api/ui)
-    npx --yes --package typescript@5.9.3 tsc --noEmit --allowJs --strict --target es2024 --module es2022 "${typed[@]}"
+    local tools typed status=0
+    command -v node >/dev/null || { skip lint "Node.js is not installed"; return; }
+    if grep -n '"resolved":' scripts/lint/package-lock.json; then
+        echo "scripts/lint/package-lock.json must not name a registry"
+        return 1
+    fi
+    tools=$(scripts/node-tools.sh) || { skip lint "failed to install ESLint, TypeScript and Prettier"; return; }
+    mapfile -t typed < <(grep -rlx --include='*.js' '// @ts-check' "$web_ui")
+    "$tools/eslint" --config "$web_ui/eslint.config.js" "$web_ui" || status=1
+    "$tools/tsc" --noEmit --allowJs --strict --target es2024 --module es2022 "${typed[@]}" || status=1
+    "$tools/prettier" --config scripts/lint/prettier.json --log-level warn --check "${typed[@]}" "$web_ui/test" || status=1
+    return "$status"
 }
 lint_python() {
     local python file files status=0

@@ -1,4 +1,4 @@
-// Rules for the pages' JavaScript: `npx --yes eslint@9.39.5 -c crates/api/ui/eslint.config.js crates/api/ui`. Not served.
+// Rules for the pages' JavaScript: `scripts/test.sh lint`. Not served.
 
 import { realpathSync } from "node:fs";
 import { createRequire } from "node:module";
