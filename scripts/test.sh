@@ -61,6 +61,12 @@ lint_web_ui() {
     "$tools/prettier" --config scripts/lint/prettier.json --log-level warn --check "${typed[@]}" "$web_ui/test" || status=1
     return "$status"
 }
+test_web_ui() {
+    command -v node >/dev/null || { skip lint "Node.js is not installed"; return; }
+    # The full report is long, and only useful after a failure.
+    node --test --test-reporter=spec "$web_ui"/test/*.test.js >"$work/web-ui" 2>&1 || { cat "$work/web-ui"; return 1; }
+    grep -E ' (pass|skipped) [0-9]+' "$work/web-ui"
+}
 lint_python() {
     local python file files status=0
     python=$(scripts/python.sh scripts/lint/requirements.txt lint) || { skip lint "failed to install ruff and mypy"; return; }
@@ -87,6 +93,7 @@ lint_dependencies() {
 lint_without_compiler() {
     stage "shell scripts" lint_scripts
     stage "web UI" lint_web_ui
+    stage "tests of the web UI" test_web_ui
     stage "Python" lint_python
     stage "tests of the scripts" python3 -B -m unittest discover --quiet --start-directory scripts
     stage "workflows" lint_workflows
