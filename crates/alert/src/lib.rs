@@ -1,11 +1,28 @@
 //! The built-in Alertmanager: routing, grouping, muting and notifications.
 //!
-//! Path of an alert: `alert` → `state` (grouped by `route`; muted by `silence`, `interval` and inhibition; deduplicated by
-//! the notification log) → `notify` (builds requests from `templates` and `template_data`) → `deliver` (sends and retries), driven by
-//! `dispatch` behind `manager`. `config` reads alertmanager.yml.
+//! Path of an alert: `alert` → `state` (grouped by `route`; muted by `silence`, `interval` and
+//! inhibition; deduplicated by the notification log) → `notify` (builds requests from `templates`
+//! and `template_data`) → `deliver` (sends and retries), driven by `dispatch` behind `manager`.
+//! `config` reads alertmanager.yml.
 //!
-//! State, routing and messages are functions of their arguments, including time. Not here: PromQL, series, HTTP clients (see
-//! [`Transport`]) and servers.
+//! State, routing and messages are functions of their arguments, including time. Not here: PromQL,
+//! series, HTTP clients (see [`Transport`]) and servers.
+//!
+//! # State
+//!
+//! Each notification is persisted before it is sent, and its outcome afterwards (`state_store.rs`).
+//! A resend that only extends an alert's end is not persisted. All work on the state runs on a
+//! blocking thread (`dispatch.rs`). An alert from a rule expires only while the node sees a quorum
+//! (`state/expiry.rs`).
+//!
+//! Tenants share one state, in which the owner of an alert, not its labels, decides routing and
+//! visibility (`tenants.rs`).
+//!
+//! # Regions
+//!
+//! Regions share no lease. They poll each other's notification logs and silences, and a standby
+//! sends the missing notifications after a wait (`state/peers.rs`). If regions disagree about an
+//! alert, the one with the better evidence decides (`state/findings.rs`).
 
 mod address;
 mod alert;

@@ -1,4 +1,5 @@
-//! The HTTP interface: Prometheus's API, the remote write receiver, the management endpoints and the web UI.
+//! The HTTP interface: Prometheus's API, the remote write receiver, the management endpoints and
+//! the web UI.
 //!
 //! Reading order: [`ApiState`] (the state of the handlers), [`build_router`] (routing, from the
 //! table in `endpoints`), then `handlers`, with one module per family of endpoints. They use
@@ -6,8 +7,20 @@
 //! has everything around a request: [`listen`] (connections), [`web`] (access control), middleware
 //! and bodies.
 //!
-//! Not here: query semantics (`query`, `engine`), sample storage (`model::seam::SampleSink`), Raft, scraping. This is the
-//! only crate that depends on axum.
+//! Not here: query semantics (`query`, `engine`), sample storage (`model::seam::SampleSink`), Raft,
+//! scraping. This is the only crate that depends on axum.
+//!
+//! Large responses are encoded and compressed on query threads (`http/offload.rs`).
+//! `handlers/import.rs` reads the stored samples of a batch's series, and writes only those that
+//! are neither stored nor covered by another sender's. They take the write path as a backfill,
+//! which is exempt from the out-of-order window and from remote write.
+//!
+//! # Web UI
+//!
+//! `ui/` is plain JavaScript without a build step. The server only lists dashboard files, and
+//! `ui/dashboard/` interprets them: `view` → `variables` → `layout` → `panel` → `queries` →
+//! `transform` → `fields` → one renderer per panel type. The pages of services, metrics and SLOs
+//! generate such dashboards.
 
 mod banner;
 mod encode;

@@ -4,7 +4,12 @@
 //! content-addressed, so an existing object is not uploaded again. The manifest is written last,
 //! and a backup without one is incomplete.
 //!
-//! Reading order: `manifest` (the layout), `store`, `repository`, `catalog`, `marker`, `upload`, `verify`, `prune`, `download`, `s3`.
+//! Reading order: `manifest` (the layout), `store`, `repository`, `catalog`, `marker`, `upload`,
+//! `verify`, `prune`, `download`, `s3`.
+//!
+//! Each backup and restore keeps a marker in the repository, and pruning spares the objects that
+//! they need. A marker expires only after two separate periods without renewal, so that a single
+//! clock jump cannot expire it.
 
 mod catalog;
 mod download;

@@ -2,6 +2,15 @@
 //! the [`Explorer`] counts series by their labels.
 //!
 //! Label limits (`ingest`), limits on rules and alerts, and HTTP are handled elsewhere.
+//!
+//! Before a shard's leader plans a batch with new or returning series
+//! (`replication/src/shard/admission.rs`), it reserves capacity in a ledger on the meta group's
+//! leader (`limits.rs`) and removes the samples of the series that do not fit. The batch's origin
+//! selects the tenant's limits or a reserve (`limits/reserves.rs`). Nothing about limits is in a
+//! shard's log; the origins of its series are saved in the coordination store
+//! (`limits/origins.rs`).
+//!
+//! The explorer has one replica of each shard count its series, and merges label values as sets.
 
 mod explorer;
 mod limits;

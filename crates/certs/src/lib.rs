@@ -1,11 +1,15 @@
-//! Certificate verification compatible with Go. It accepts certificates that Prometheus, its exporters and their users have
-//! used for years, but that the TLS library rejects by its own rules.
+//! Certificate verification compatible with Go. It accepts certificates that Prometheus, its
+//! exporters and their users have used for years, but that the TLS library rejects by its own
+//! rules.
 //!
-//! The library verifies first. If it rejects a certificate, [`Roots`] checks again by the rules of Go's `crypto/x509`: a
-//! certificate that is itself in the CA file (self-signed or pinned) is valid, and so is a version 1 certificate signed by a
-//! CA. The same properties are verified: dates, signatures, signing authority, usage and the server's name.
+//! The library verifies first. If it rejects a certificate, [`Roots`] checks again by the rules of
+//! Go's `crypto/x509`: a certificate that is itself in the CA file (self-signed or pinned) is
+//! valid, and so is a version 1 certificate signed by a CA. The same properties are verified:
+//! dates, signatures, signing authority, usage and the server's name.
 //!
 //! This crate does not read files or select TLS versions and cipher suites.
+//!
+//! Only `accept_any_client_cert` and `accept_any_server_cert` accept a certificate unverified.
 
 mod chain;
 mod key_pair;

@@ -1,5 +1,14 @@
-//! The commands of `isobar`: `serve` (the default), `query`, `alert`, `cluster`, `federation`, `check`, `test`, `backfill`,
-//! `tsdb`, `version`.
+//! The commands of `isobar`: `serve` (the default), `query`, `alert`, `cluster`, `federation`,
+//! `check`, `test`, `backfill`, `tsdb`, `version`.
+//!
+//! # Import
+//!
+//! 1. `tsdb/import.rs` surveys the indexes and checks all chunks before the first write.
+//! 2. It reads TSDB blocks or remote read in windows of two hours, oldest first, and sends each
+//!    window target by target (`formats/src/import.rs`). `formats/src/import/replicas.rs` merges
+//!    replicas.
+//! 3. A second pass compares checksums per series and window, and the samples themselves where
+//!    these differ (`tsdb/import/verify.rs`).
 
 pub mod alert;
 pub mod backfill;

@@ -1,7 +1,7 @@
 //! Service discovery: targets from the configuration, files, HTTP servers and clusters.
 //!
-//! Each source of a job is one task that sends its whole list of groups on every change. If a source fails, its last groups
-//! are kept.
+//! Each source of a job is one task that sends its whole list of groups on every change. If a
+//! source fails, its last groups are kept.
 
 mod address;
 pub mod aws;

@@ -6,7 +6,13 @@
 //! spread over sources: [`distribute`] evaluates parts of an expression on the nodes that hold the
 //! series and the rest over their results, with bit-identical output.
 //!
-//! Not here: parsing (`promql`), network, disk, HTTP, clocks, threads. The entry points are [`evaluate`] and [`distribute`].
+//! Not here: parsing (`promql`), network, disk, HTTP, clocks, threads. The entry points are
+//! [`evaluate`] and [`distribute`].
+//!
+//! Aggregations fold columns as they arrive and declare the labels that they need (`Projection`).
+//! Parts that can be pushed down are evaluated shard by shard (`eval/shards.rs`).
+//! `distribute/recorded.rs` handles the series of global rules, whose samples carry the regions
+//! that they lack.
 
 mod annotations;
 mod column;

@@ -1,12 +1,19 @@
-//! External formats, decoded to and encoded from the model: remote write, remote read, OTLP, the text, OpenMetrics and
-//! protobuf expositions, snappy blocks, gzip, and content negotiation.
+//! External formats, decoded to and encoded from the model: remote write, remote read, OTLP, the
+//! text, OpenMetrics and protobuf expositions, snappy blocks, gzip, and content negotiation.
 //!
 //! All functions are pure: this crate does no networking, per-tenant limiting or routing.
 //! Allocations are bounded by the size of the input and by [`RequestLimits`], and no input causes a
 //! panic.
 //!
-//! Reading order: [`remote_write`] (over [`snappy`] and the protobuf reader in `wire`), [`text`], [`read_protobuf`],
-//! [`otlp`] (over [`gzip`]), [`buckets`] (layouts of native histograms), [`negotiate`], [`tsdb`] (Prometheus's blocks), [`import`].
+//! Reading order: [`remote_write`] (over [`snappy`] and the protobuf reader in `wire`), [`text`],
+//! [`protobuf`], [`otlp`] (over [`gzip`]), [`buckets`] (layouts of native histograms),
+//! [`negotiate`], [`tsdb`] (Prometheus's blocks), [`import`].
+//!
+//! # Write batches
+//!
+//! A body's declared length is checked before it is decompressed. Series are extracted without
+//! building label sets: a `WriteBatch` is one buffer, ranges into it, and flat samples. For remote
+//! write 2.0, the ranges hold digests of the referenced symbols, and only new series are expanded.
 
 pub mod buckets;
 pub mod expose;

@@ -1,5 +1,5 @@
-//! Go-compatible handling of user input for Prometheus and Alertmanager: templates (`text/template` and
-//! `html/template`), `fmt` verbs, time layouts, and YAML with the position of every value.
+//! Go-compatible handling of user input for Prometheus and Alertmanager: templates (`text/template`
+//! and `html/template`), `fmt` verbs, time layouts, and YAML with the position of every value.
 //!
 //! Every template terminates: steps, output, depth and the size of values are bounded ([`Limits`]).
 //!

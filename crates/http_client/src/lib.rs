@@ -1,8 +1,10 @@
-//! The HTTP client for all outgoing requests: scrapes, service discovery, remote write, notifications, regions and the CLI.
+//! The HTTP client for all outgoing requests: scrapes, service discovery, remote write,
+//! notifications, regions and the CLI.
 //!
-//! [`HttpClient`] fetches scrapes, [`RequestClient`] sends single requests, and [`api`] queries JSON and XML APIs. All of them use a
-//! `session` (credentials, redirects) over a `transport` (connections, `tls`, `proxy`). [`auth`] obtains credentials and signs
-//! requests. [`Secret`] and [`Redactor`] keep secrets out of logs and errors.
+//! [`HttpClient`] fetches scrapes, [`RequestClient`] sends single requests, and [`api`] queries
+//! JSON and XML APIs. All of them use a `session` (credentials, redirects) over a `transport`
+//! (connections, `tls`, `proxy`). [`auth`] obtains credentials and signs requests. [`Secret`] and
+//! [`Redactor`] keep secrets out of logs and errors.
 //!
 //! This crate does not parse YAML (see `config`) or interpret responses.
 

@@ -1,15 +1,19 @@
-//! Ingestion: resolves the series of a batch of samples, sends each shard its part, and responds once every part is
-//! committed.
+//! Ingestion: resolves the series of a batch of samples, sends each shard its part, and responds
+//! once every part is committed.
 //!
-//! A batch goes through [`fingerprint`](mod@fingerprint) (label bytes to a keyed hash) → [`cache`](mod@cache) (hash to shard
-//! and ref) → [`validate`](mod@validate) (only on a cache miss) → [`plan`](mod@plan) (one part per shard) →
-//! [`send`](mod@send) (until each part is committed) → [`report`](mod@report). A scrape with the same series as the previous
-//! one reuses its plan ([`scrape_plan`]). Only shards that receive its samples can delay it
-//! ([`scrapes`]).
+//! A batch goes through [`fingerprint`](mod@fingerprint) (label bytes to a keyed hash) →
+//! [`cache`](mod@cache) (hash to shard and ref) → [`validate`](mod@validate) (only on a cache miss)
+//! → [`plan`](mod@plan) (one part per shard) → [`send`](mod@send) (until each part is committed) →
+//! [`report`](mod@report). A scrape with the same series as the previous one reuses its plan
+//! ([`scrape_plan`]). Only shards that receive its samples can delay it ([`scrapes`]).
 //!
 //! Wire formats, HTTP, storage and consensus are in other crates. Values that could differ between
 //! replicas ("now", the retention floor) are fixed in the parts. The shard's leader decides on
 //! out-of-bounds, out-of-order and duplicate samples.
+//!
+//! The cache nearly always finds a series in the entry that it predicts to be next; only a miss
+//! decodes and sorts labels. A large request becomes several `ShardBatch`es per shard, sent in
+//! order. For an HA pair, the replica label is removed here, and the shard's leader deduplicates.
 
 mod cache;
 mod fingerprint;

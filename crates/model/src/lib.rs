@@ -1,5 +1,5 @@
-//! The values shared by all crates: labels, samples, histograms, matchers, ids, failure codes, and the seams (traits with
-//! two real implementations) at which the crates meet.
+//! The values shared by all crates: labels, samples, histograms, matchers, ids, failure codes, and
+//! the seams (traits with two real implementations) at which the crates meet.
 //!
 //! This crate does no I/O, reads no clock, and depends on no async runtime or wire format.
 

@@ -1,12 +1,21 @@
-//! Remote write: forwards the samples that a node scrapes, receives or records itself, so that in a cluster each sample is
-//! sent by one node.
+//! Remote write: forwards the samples that a node scrapes, receives or records itself, so that in a
+//! cluster each sample is sent by one node.
 //!
-//! Path of a sample: [`Tap`] (in addition to local storage, or instead of it) → `intake` → `append` over `series_table` (a batch
-//! becomes a `record`) → `journal` (on disk, in `segment`s) → per endpoint, `lookahead` over a `reader` → `order` (waits for
-//! other nodes) → `queue` (relabelling, requests) → `sender` (retries) → `checkpoint` of the `cursor`. Accepted samples are
-//! sent at least once, and the samples of a series keep their order, also across nodes.
+//! Path of a sample: [`Tap`] (in addition to local storage, or instead of it) → `intake` → `append`
+//! over `series_table` (a batch becomes a `record`) → `journal` (on disk, in `segment`s) → per
+//! endpoint, `lookahead` over a `reader` → `order` (waits for other nodes) → `queue` (relabelling,
+//! requests) → `sender` (retries) → `checkpoint` of the `cursor`. Accepted samples are sent at
+//! least once, and the samples of a series keep their order, also across nodes.
 //!
 //! Not here: HTTP clients and their credentials (see [`Transport`]), YAML.
+//!
+//! Received and recorded samples pass through `Tap`, and scrapes arrive through `Forwarder`.
+//! Backfills and imports are not forwarded. A batch enters the journal, which all endpoints share,
+//! after storage responds. `series_table` generates staleness markers, because storage generates
+//! its own only on the shard's leader.
+//!
+//! `order` holds a record back while another node's queue has older samples of its series; nodes
+//! exchange their unacknowledged records for this. The cursor advances only after a final response.
 
 mod append;
 mod checkpoint;

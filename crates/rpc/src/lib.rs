@@ -1,7 +1,8 @@
 //! Communication between nodes: the peer port, the peer clients and the wire encodings.
 //!
-//! The only crate that depends on tonic; the contracts are in `proto/peer.proto`. It transports messages without
-//! interpreting them: Raft messages, plan fragments, meta requests and snapshot parts are opaque bytes.
+//! The only crate that depends on tonic; the contracts are in `proto/peer.proto`. It transports
+//! messages without interpreting them: Raft messages, plan fragments, meta requests and snapshot
+//! parts are opaque bytes.
 //!
 //! | to | use |
 //! |---|---|
@@ -11,14 +12,16 @@
 //! | read a remote replica | [`RemoteReplica`], a blocking `SeriesSource` |
 //! | serve peers | [`serve()`] with a [`PeerService`] |
 //!
-//! Two nodes have three connections in each direction, opened on demand ([`Lane`]). *Control* carries heartbeats, votes and
-//! other traffic that must never wait, and runs on Raft's runtime. *Data* carries log entries. *Request* carries client
-//! traffic (writes, reads, fragments) and snapshots, whose readers may stall without blocking Raft. On each, one stream of
-//! frames multiplexes the calls of all groups: waiting calls are batched, about 1 MiB at a time, and the bytes in flight are
-//! bounded. If a stream is silent when a call times out, its connection is closed and the next call reconnects.
+//! Two nodes have three connections in each direction, opened on demand ([`Lane`]). *Control*
+//! carries heartbeats, votes and other traffic that must never wait, and runs on Raft's runtime.
+//! *Data* carries log entries. *Request* carries client traffic (writes, reads, fragments) and
+//! snapshots, whose readers may stall without blocking Raft. On each, one stream of frames
+//! multiplexes the calls of all groups: waiting calls are batched, about 1 MiB at a time, and the
+//! bytes in flight are bounded. If a stream is silent when a call times out, its connection is
+//! closed and the next call reconnects.
 //!
-//! Every connection begins with a [`handshake`] before any HTTP/2: cluster, wire version, and mutual proof of the shared
-//! secret. A peer that fails it is rejected with the reason.
+//! Every connection begins with a [`handshake`] before any HTTP/2: cluster, wire version, and
+//! mutual proof of the shared secret. A peer that fails it is rejected with the reason.
 
 pub mod convert;
 

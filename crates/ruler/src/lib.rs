@@ -1,13 +1,42 @@
 //! Recording and alerting rules: files, groups and evaluation.
 //!
-//! Path of a rule: `file` (YAML, checked as promtool does) → `rule` (parsed) → `batching` (concurrency) → `evaluation` (one
-//! evaluation, a pure function of state, time and query result) → `group` (runs the queries) → `output` (samples and alerts).
-//! `scheduler` schedules evaluations, `manager` decides which groups run, and `assignment` on which node. `resume`, `restore` and
-//! `keep_firing` recover state from another node or an earlier run; `resend` keeps alerts firing while their rule cannot be
-//! evaluated.
+//! Path of a rule: `file` (YAML, checked as promtool does) → `rule` (parsed) → `batching`
+//! (concurrency) → `evaluation` (one evaluation, a pure function of state, time and query result) →
+//! `group` (runs the queries) → `output` (samples and alerts). `scheduler` schedules evaluations,
+//! `manager` decides which groups run, and `assignment` on which node. `resume`, `restore` and
+//! `keep_firing` recover state from another node or an earlier run; `resend` keeps alerts firing
+//! while their rule cannot be evaluated.
 //!
-//! Not here: query distribution, sample storage and alert delivery; see [`Queries`], [`AlertSink`] and
-//! `model::seam::SampleSink`.
+//! Not here: query distribution, sample storage and alert delivery; see [`Queries`], [`AlertSink`]
+//! and `model::seam::SampleSink`.
+//!
+//! # Failover
+//!
+//! Every node computes the same owner for a group from the published groups and the reachable
+//! nodes. The owner records each evaluation before and after it runs, so a successor neither
+//! repeats nor skips one. Alerts are restored from the series that the rules wrote. A missed
+//! evaluation is caught up only if some node saw ingestion available at that time
+//! (`server/src/role/availability.rs`).
+//!
+//! # Global rules
+//!
+//! Global groups query all regions and mark their output (`scope.rs`), which queries then merge
+//! across regions. Alerts and recorded samples carry the regions that they are based on or lack
+//! (`global.rs`).
+//!
+//! # SLOs
+//!
+//! An SLO is expanded to one group when the configuration loads (`slo.rs`). Its queries are
+//! rewritten to count exactly the stored events (`slo/indicator.rs`, `slo/counting.rs`). The
+//! group's owner computes the past from stored samples and replaces the results that differ
+//! (`slo/history.rs`): the whole period after an edit, and the last day regularly. A recorded
+//! revision keeps the counts of other queries out of the budget without deleting them.
+//!
+//! # Stream aggregation
+//!
+//! An aggregation is a rule group that computes its outputs from raw samples and writes those that
+//! differ from the stored ones (`aggregation.rs`). To detect changes, a checkpoint in the
+//! coordination store summarises the inputs behind them.
 
 mod aggregation;
 mod assignment;

@@ -1,12 +1,32 @@
-//! Scraping: discovers targets, fetches their metrics, and passes each scrape to a [`to_metric_kind::seam::SampleSink`] as one
-//! complete batch.
+//! Scraping: discovers targets, fetches their metrics, and passes each scrape to a
+//! [`model::seam::SampleSink`] as one complete batch.
 //!
-//! Path of a scrape: the crate `discovery` → `target` (labels) → `pool` (which targets run) → `target_loop` (when) → `http_client`
-//! → `append` over `cache` (text to batch) → `report` (`up` and related series) → `buffer` → the sink. `manager` owns the
-//! pools and applies configurations. If several nodes have the same jobs, `sharding` selects this node's targets, and
+//! Path of a scrape: the crate `discovery` → `target` (labels) → `pool` (which targets run) →
+//! `target_loop` (when) → `http_client` → `append` over `cache` (text to batch) → `report` (`up`
+//! and related series) → `buffer` → the sink. `manager` owns the pools and applies configurations.
+//! If several nodes have the same jobs, `sharding` selects this node's targets, and
 //! `cluster_targets` merges the targets of all nodes.
 //!
-//! Not here: sample storage, staleness markers (the shard's leader derives them from the batch's mark), YAML.
+//! Not here: sample storage, staleness markers (the shard's leader derives them from the batch's
+//! mark), YAML.
+//!
+//! A scrape that differs from the previous one only in its values reuses the batch's buffer and
+//! label ranges, which all later steps recognise. `buffer` holds the scrapes that storage does not
+//! accept yet, in order per target, and passes each to remote write once, stored or not.
+//!
+//! # Sharing targets among nodes
+//!
+//! 1. Every node publishes its jobs. The holder of a lease assigns buckets of targets to nodes
+//!    (`topology/src/buckets.rs`) and publishes the table by compare-and-set, so that no bucket's
+//!    epoch decreases.
+//! 2. The holder also runs service discovery for all nodes (`pool/shared_discovery.rs`) and sends
+//!    each its targets, using hashes to skip those it has.
+//! 3. Each node follows the table. Before it scrapes a new bucket, it writes a fence to every
+//!    shard. It scrapes a lost bucket until the time in the table. A target's schedule depends only
+//!    on the target and the cluster.
+//! 4. Each scrape carries a fencing token: bucket, epoch and scheduled time. The shard's leader
+//!    rejects an older epoch from the fence on (`storage/src/head/fences.rs`), so a frozen node
+//!    cannot store duplicates.
 
 mod append;
 mod buffer;

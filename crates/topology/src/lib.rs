@@ -1,10 +1,11 @@
-//! Placement: the placement key of a series, the source of its rows, and the shard map from key and sample time to shard. It
-//! also decides which nodes get replicas, votes, leaderships and scrape targets.
+//! Placement: the placement key of a series, the source of its rows, and the shard map from key and
+//! sample time to shard. It also decides which nodes get replicas, votes, leaderships and scrape
+//! targets.
 //!
 //! The crate consists of pure functions and depends on neither Raft nor the network. Other crates
 //! store and distribute the shard map and carry out placements.
 //!
-//! Reading order: [`group_shards_by_node`] (labels to key), [`shard_map`] (key and time to shard),
+//! Reading order: [`placement`] (labels to key), [`shard_map`] (key and time to shard),
 //! [`encoding`] (the map as bytes), [`replicas`] (shards to nodes), [`moves`] (moving replicas
 //! between nodes), [`space`] (disk space for replicas), [`buckets`] (scrape targets to nodes).
 
