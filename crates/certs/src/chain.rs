@@ -103,7 +103,8 @@ impl<'a, 'c> ChainSearch<'a, 'c> {
             return false;
         }
 
-        for next in intermediates {
+        // As in Go. Otherwise the holder of any version 1 certificate could issue further ones.
+        for next in intermediates.iter().filter(|next| next.is_declared_ca()) {
             if chain.iter().any(|seen| seen.der == next.der) || !self.is_valid_issuer(chain, next) {
                 continue;
             }

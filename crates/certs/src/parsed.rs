@@ -78,14 +78,15 @@ impl<'a> ParsedCert<'a> {
         self.subject() == child.certificate.issuer().as_raw()
     }
 
-    /// Whether this certificate may sign others. Version 3 must declare that it is a CA; older
-    /// versions cannot declare it and are allowed.
+    /// Whether the basic constraints declare this certificate a CA.
+    pub(crate) fn is_declared_ca(&self) -> bool {
+        self.certificate.basic_constraints().ok().flatten().is_some_and(|found| found.value.ca)
+    }
+
+    /// Whether this certificate may sign others if it is trusted. Version 3 must declare that it is
+    /// a CA; older versions cannot declare it and are allowed.
     pub(crate) fn can_sign_certificates(&self) -> bool {
-        let constraints = self.certificate.basic_constraints().ok().flatten();
-        let is_authority = match constraints {
-            Some(found) => found.value.ca,
-            None => self.certificate.version() != X509Version::V3,
-        };
+        let is_authority = self.is_declared_ca() || self.certificate.version() != X509Version::V3;
         let usage = self.certificate.key_usage().ok().flatten();
         is_authority && usage.is_none_or(|usage| usage.value.key_cert_sign())
     }

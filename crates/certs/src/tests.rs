@@ -234,6 +234,25 @@ fn client_certificates_are_verified_as_in_go() {
     );
 }
 
+#[test]
+fn a_version_1_certificate_can_be_a_root_but_no_intermediate() {
+    let ca = Authority::new("ca");
+    let v1_cert = ca.issue_v1(["2020", "2120"]);
+    let mut v1_params = CertificateParams::default();
+    v1_params.distinguished_name.push(DnType::CommonName, "old");
+    let v1_issuer = Issuer::new(v1_params, KeyPair::from_pem(&v1_cert.key).unwrap());
+    let mut leaf = Authority(v1_issuer, v1_cert.cert.clone()).issue(&cert_params("admin", false));
+    leaf.cert += &v1_cert.cert;
+
+    let handshake = |roots: &str| {
+        let verifier = client_verifier(Roots::from_pem(roots).unwrap(), true, &crypto_provider());
+        handshake_with_client_cert(&leaf, &verifier.unwrap())
+    };
+
+    assert_eq!(handshake(&v1_cert.cert), Ok(()));
+    assert!(handshake(&ca.1).unwrap_err().contains("signed by unknown authority"));
+}
+
 /// Connects a client that trusts `roots` (any server if empty) to a server named `name` that
 /// presents `server_cert`.
 fn handshake_with_server_cert(
