@@ -33,7 +33,8 @@ pub struct OutboundRequest<'a> {
     pub method: Method,
     /// The URL. A user and password in it are sent if the configuration has no credentials.
     pub url: &'a Secret,
-    /// Headers in addition to the configured ones. They follow redirects to any host.
+    /// Headers in addition to the configured ones. All but authorization and cookies follow
+    /// redirects to other hosts.
     pub headers: Vec<(HeaderName, HeaderValue)>,
     /// The request body.
     pub body: Bytes,

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::header::{
     AUTHORIZATION, CONTENT_ENCODING, CONTENT_LANGUAGE, CONTENT_LENGTH, CONTENT_LOCATION, CONTENT_TYPE,
-    HeaderName, LOCATION, USER_AGENT,
+    COOKIE, HeaderName, LOCATION, PROXY_AUTHORIZATION, USER_AGENT,
 };
 use http::{HeaderMap, HeaderValue, Method, Request, Response};
 use http_body_util::Full;
@@ -48,7 +48,8 @@ struct SessionState {
 pub(crate) struct SessionRequest<'a> {
     pub(crate) method: Method,
     pub(crate) url: &'a Url,
-    /// Additional headers. They must contain no secrets, because they follow redirects.
+    /// Additional headers. As in Go, all but authorization and cookies follow redirects to other
+    /// hosts.
     pub(crate) headers: &'a [(HeaderName, HeaderValue)],
     pub(crate) body: Bytes,
     /// If set, receives the connection that carries the request.
@@ -171,6 +172,9 @@ impl Session {
             }
             // Once a hop has left the configured host, later hops get no credentials either.
             is_trusted &= next.may_share_credentials_of(origin);
+            if !is_trusted {
+                headers.retain(|(name, _)| ![AUTHORIZATION, PROXY_AUTHORIZATION, COOKIE].contains(name));
+            }
             url = next;
         }
         Err(SessionError::Failed { url, reason: format!("stopped after {MAX_REQUESTS} redirects") })

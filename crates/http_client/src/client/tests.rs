@@ -630,3 +630,24 @@ async fn oauth2_falls_back_to_form_credentials_and_reports_token_errors() {
     let error = fetch_text(&client_with(oauth2_config("nonsense")), &target.url("/")).await.unwrap_err();
     assert_eq!(error, "oauth2: token_url: URL has no scheme");
 }
+
+#[tokio::test]
+async fn the_authorization_header_of_a_notification_does_not_follow_a_redirect_to_another_host() {
+    let other = Server::start_on_other_host(|_| text_response("")).await;
+    let location = other.url("/");
+    let server = Server::start(move |_| redirect_response(&location)).await;
+    let request = OutboundRequest {
+        method: Method::POST,
+        url: &Secret::new(server.url("/")),
+        headers: vec![(http::header::AUTHORIZATION, HeaderValue::from_static("Bearer t"))],
+        body: "alert".into(),
+        response_limit: 0,
+        timeout: Duration::from_secs(60),
+    };
+
+    let client = RequestClient::new(&HttpConfig::default(), "test", Arc::new(ManualClock::new(0)));
+    client.deliver(request).await.unwrap();
+
+    assert_eq!(server.take_requests()[0].header("authorization"), "Bearer t");
+    assert_eq!(other.take_requests()[0].header("authorization"), "");
+}
