@@ -12,7 +12,10 @@ const IGNORED_FLAGS: &[(&str, &str)] = &[
     ("storage.tsdb.max-block-", "there are no blocks"),
     ("storage.tsdb.block-reload-interval", "there are no blocks"),
     ("storage.tsdb.no-lockfile", "the data directory is always locked"),
-    ("storage.tsdb.allow-overlapping", "out-of-order samples are always accepted"),
+    (
+        "storage.tsdb.allow-overlapping",
+        "out_of_order_time_window decides which out-of-order samples are accepted",
+    ),
     ("storage.tsdb.wal-", "the WAL has its own format"),
     ("storage.tsdb.head-chunks", "there are no head chunk files"),
     ("storage.tsdb.samples-per-chunk", "chunks are sealed by rows"),
