@@ -301,7 +301,7 @@ impl Alerting {
     }
 
     /// Creates or updates a silence and returns its ID; see [`State::set_silence`]. An invalid
-    /// silence fails with [`to_metric_kind::Code::Invalid`] and Alertmanager's error message.
+    /// silence fails with [`model::Code::Invalid`] and Alertmanager's error message.
     pub async fn set_silence(&self, silence: Silence) -> Result<String, Failure> {
         self.set_silence_with_id(silence, random_uuid().map_err(Failure::internal)?).await
     }

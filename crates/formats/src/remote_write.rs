@@ -2,7 +2,7 @@
 //! intermediate structs. Labels are decoded lazily: each series refers to its label region in the
 //! buffer, and the caller decodes it with [`WriteBatch::decode_labels`] only if the series is new.
 //!
-//! Version 1.0 is in [`decode_v1_batch`], 2.0 is in [`decode_v2_batch`] and `symbols`, and the histograms of both are in
+//! Version 1.0 is in [`v1`], 2.0 is in [`v2`] and `symbols`, and the histograms of both are in
 //! `histogram`. Encoding, for senders, is in [`encode`].
 
 pub mod encode;

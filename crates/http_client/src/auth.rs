@@ -1,6 +1,6 @@
 //! Credentials that are obtained from a service, and request signatures.
 //!
-//! [`read_aws`], [`azure`] and [`google`] find credentials as each cloud's SDK does. Service discovery calls them directly; other
+//! [`aws`], [`azure`] and [`google`] find credentials as each cloud's SDK does. Service discovery calls them directly; other
 //! requests use them through [`cloud`]. A source that is configured but fails or is not supported is an error: the next one in the
 //! chain could be another identity.
 

@@ -38,7 +38,7 @@ pub trait Queries: Send + Sync {
 
     /// Evaluates `expr` at `time` (ms) over the series of `tenant`. A scalar is returned as one
     /// sample without labels, and any other result that is not a vector fails with
-    /// [`to_metric_kind::Code::Invalid`]. `rule` names the calling rule in logs.
+    /// [`model::Code::Invalid`]. `rule` names the calling rule in logs.
     fn instant_query<'a>(
         &'a self,
         tenant: &'a TenantId,

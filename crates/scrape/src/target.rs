@@ -45,7 +45,7 @@ pub(crate) struct Target {
     pub(crate) labels: Labels,
     /// Identifies the target within its job: a hash of the URL and all labels after relabelling.
     pub(crate) key: u64,
-    /// The identity for staleness ([`to_metric_kind::seam::ScrapeMark`]): like `key`, but without the
+    /// The identity for staleness ([`model::seam::ScrapeMark`]): like `key`, but without the
     /// interval and timeout, and with the job's name. It is the same on every node.
     pub(crate) id: u64,
     /// Whether this is a loopback target whose labels identify the node, so that each node scrapes

@@ -10,7 +10,7 @@ use crate::TopologyError;
 use crate::placement::target_key_range;
 
 /// The version of the mapping from labels to placement keys in this build. See
-/// [`crate::group_shards_by_node`].
+/// [`crate::placement`].
 pub const SCHEME: u32 = 1;
 
 /// The length of a partition in milliseconds.

@@ -1,4 +1,4 @@
-//! Fuzz targets: one function for every decoder of bytes or text that come from outside the
+//! Fuzz targets: one function for each fuzzed decoder of bytes or text that come from outside the
 //! process. Each accepts arbitrary bytes and panics if the result is invalid.
 //!
 //! `tests/corpus.rs` replays the files in `fuzz/corpus`, and mutations of them, under a counting

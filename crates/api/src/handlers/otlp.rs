@@ -1,5 +1,5 @@
 //! The OTLP receiver. Responses follow OTLP/HTTP: 200 with the counts of rejected data, or a status in the encoding of the
-//! request. Only 503 with Retry-After means that the client should retry. [`grpc_routes`] carries the same over gRPC.
+//! request. Only 503 with Retry-After means that the client should retry. [`grpc`] carries the same over gRPC.
 //!
 //! Not here: translation (`formats::otlp`), decompression (`formats::gzip`), routing and accumulation of samples.
 

@@ -34,7 +34,7 @@ pub trait RuleStore: Send + Sync {
     /// Returns all rule groups of `tenant`.
     fn list_groups(&self, tenant: &TenantId) -> Result<Namespaces, Failure>;
 
-    /// Stores a group, replacing any with the same name. Fails with [`to_metric_kind::Code::Invalid`] if the
+    /// Stores a group, replacing any with the same name. Fails with [`model::Code::Invalid`] if the
     /// group is invalid.
     fn set_group<'a>(
         &'a self,
@@ -58,7 +58,7 @@ pub trait AlertmanagerConfigStore: Send + Sync {
     fn get_config(&self, tenant: &TenantId) -> Result<Option<Vec<u8>>, Failure>;
 
     /// Stores the configuration document of `tenant`, or deletes it with `None`. Fails with
-    /// [`to_metric_kind::Code::Invalid`] if the document is invalid.
+    /// [`model::Code::Invalid`] if the document is invalid.
     fn set_config(
         self: Arc<Self>,
         tenant: TenantId,

@@ -14,7 +14,7 @@ const MAX_EXAMPLES: usize = 5;
 /// The approximate size of a series in a day's index, in bytes.
 const INDEX_BYTES: u64 = 16;
 
-/// The counting options of a [`to_metric_kind::seam::CardinalityRequest`].
+/// The counting options of a [`model::seam::CardinalityRequest`].
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct TallyOptions {
     pub(super) count_by: Vec<String>,

@@ -606,7 +606,7 @@ impl<'a> Parser<'a> {
 const WORD_RANGES: &[(u8, u8)] = &[(b'0', b'9'), (b'A', b'Z'), (b'_', b'_'), (b'a', b'z')];
 
 /// Parses an integer without leading zeros, and returns it with the remaining text. Saturates at
-/// [`u32::MAX_MESSAGE_LEN`].
+/// [`u32::MAX`].
 fn parse_count(text: &str) -> Option<(u32, &str)> {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     if digits == 0 || digits > 1 && text.starts_with('0') {

@@ -29,7 +29,7 @@ pub mod headers {
 /// Sends fragments and lookups to a region.
 pub trait RegionTransport: Send + Sync {
     /// Sends `request` for `tenant` to the region, which serves it with
-    /// [`crate::Frontend::serve_region_request`]. Fails with [`to_metric_kind::Code::Unavailable`] if no
+    /// [`crate::Frontend::serve_region_request`]. Fails with [`model::Code::Unavailable`] if no
     /// endpoint responds. The region's warnings are added to `warnings`.
     fn send_request<'a>(
         &'a self,

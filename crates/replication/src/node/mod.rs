@@ -5,7 +5,7 @@
 //! the shard map has epoch 0, under which nothing is written or read.
 //!
 //! Submodules: [`seams`] (for other crates); [`status`], [`health`], [`operator`] and [`retention`] (for operators);
-//! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate_until`],
+//! [`peer_service`] and [`handlers`] (for peers); the background tasks [`reconcile`], [`moves`], [`hibernate`],
 //! [`connectivity`] and [`restart`]; [`snapshot`], [`salvage`] and [`recover_offline`] (data directories derived from others);
 //! [`recover_online`] (lost quorums); [`shutdown`].
 

@@ -1,6 +1,6 @@
 //! Raft groups over the WAL and storage: openraft with our log, state machine and network. Unaware of the cluster.
 //!
-//! Reading order: [`type_labels`] and [`encoding`] (our types and their encoding), [`log_store`], [`state_machine`] and [`apply`]
+//! Reading order: [`types`] and [`encoding`] (our types and their encoding), [`log_store`], [`state_machine`] and [`apply`]
 //! (committed entries), [`wire`] and [`network`] (messages), [`group`] (a running group), [`purge`] (log truncation).
 
 pub(crate) mod apply;

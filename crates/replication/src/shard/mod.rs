@@ -2,7 +2,7 @@
 //!
 //! Reading order: [`start`], [`mod@write`] (the leader's side), [`route`] (routing to any shard), [`leader`] (other leader
 //! operations), [`catch_up`] (snapshot transfer), [`state_comparison`], [`day_digests`] and [`quarantine`] (consistency), [`corruption`],
-//! [`file_repair`], [`status`], [`tsdb_status`], [`wait_for_replica`], [`restarts`], [`group_shards_by_node`] and [`placement_report`].
+//! [`file_repair`], [`status`], [`status`], [`readiness`], [`restarts`], [`placement`] and [`placement_report`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -31,7 +31,7 @@ pub(super) fn load(file: Option<&Path>) -> Result<WebSource> {
 }
 
 /// Reloads and activates the web configuration. Returns whether it changed. A change that would
-/// admit clients that were locked out is rejected; see [`api::web::replace`].
+/// admit clients that were locked out is rejected; see [`api::web::apply_reloaded_config`].
 pub(super) fn reload(file: Option<&Path>, web: &WebSource) -> Result<bool, String> {
     let Some(file) = file else { return Ok(false) };
     let loaded = config::load_web_config(file).map_err(|error| error.to_string());

@@ -70,7 +70,7 @@ impl SeriesTable {
         }
     }
 
-    /// The first half of [`Self::insert`]; [`Self::activate`] must follow.
+    /// The first half of [`Self::insert`]; [`Self::activate_series`] must follow.
     pub(crate) fn insert_inactive(
         &mut self,
         (tenant, labels): (u32, &Labels),

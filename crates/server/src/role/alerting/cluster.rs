@@ -54,7 +54,7 @@ struct PostedAlert<'a> {
     evidence: Option<&'a alert::Evidence>,
 }
 
-/// Sends alerts to the holder of the alerting lease. Fails with [`to_metric_kind::Code::Invalid`] if the
+/// Sends alerts to the holder of the alerting lease. Fails with [`model::Code::Invalid`] if the
 /// holder rejects the whole request.
 pub(super) async fn forward_alerts(
     lease_holder: &RemoteLeaseHolder,

@@ -46,7 +46,7 @@ enum Index {
 }
 
 impl Shard {
-    /// See [`to_metric_kind::seam::SeriesSource::announce_terms`].
+    /// See [`model::seam::SeriesSource::announce_terms`].
     pub(in crate::shard) fn announce_terms(
         &self,
         request: &SelectRequest,
@@ -63,7 +63,7 @@ impl Shard {
         request.budget.announce_work(LABEL_VALUE_COST * values as u64)
     }
 
-    /// See [`to_metric_kind::seam::SeriesSource::add_terms`].
+    /// See [`model::seam::SeriesSource::add_terms`].
     pub(in crate::shard) fn add_terms(
         &self,
         request: &SelectRequest,
