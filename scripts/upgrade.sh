@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Three nodes of an earlier version under load are upgraded to this one, node by node, rolled back, and upgraded
-# with the switch of the data format. A frontend of each version queries them as a region. At its end: how many
-# queries failed and how many samples were lost (none, or the exit code is 1).
+# Three nodes of an earlier version under load are upgraded to this one node by node, rolled back, and upgraded again.
+# A frontend of each version queries them as a region. The exit code is 1 if a query fails, a sample is lost, or nodes
+# of different versions report drift although they have the same configuration.
 # Usage: scripts/upgrade.sh     RELEASED=COMMIT names another version, ISOBAR_BIN another new binary
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-released=${RELEASED:-c8debd3}
+released=${RELEASED:-7f01253}
 target=${CARGO_TARGET_DIR:-target}/quick
 new=${ISOBAR_BIN:-$target/isobar}
 old=${ISOBAR_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/isobar}/isobar-$released
@@ -28,23 +28,66 @@ fi
 
 declare -A web=([a]=9490 [b]=9491 [c]=9492)
 cat >"$folder/prometheus.yml" <<EOF
-# A target that new nodes share.
-scrape_configs: [{job_name: a, scrape_interval: 2s, static_configs: [{targets: ['127.0.0.1:9490'], labels: {instance: a}}]}]
+global: {external_labels: {cluster: upgrade}}
+rule_files: [rules.yml]
+storage: {tsdb: {out_of_order_time_window: 1h}}
+scrape_configs:
+- job_name: a
+  scrape_interval: 2s
+  static_configs: [{targets: ['127.0.0.1:9490'], labels: {instance: a}}]
+  basic_auth: {username: user, password: secret}
+  metric_relabel_configs: [{source_labels: [__name__], regex: 'process_.*', action: drop}]
 EOF
+cat >"$folder/rules.yml" <<EOF
+groups:
+- name: upgrade
+  interval: 5s
+  rules:
+  - {record: 'job:up:sum', expr: sum by (job) (up)}
+  - {alert: Down, expr: up == 0, for: 1m, labels: {severity: page}, annotations: {summary: down}}
+EOF
+echo "{route: {receiver: none}, receivers: [{name: none}]}" >"$folder/alertmanager.yml"
+
+# Versions before data format 3 lack these settings, and can be returned to only before the format switch.
+first_flags=(--storage.format=2)
+if git merge-base --is-ancestor 7f01253 "$released"; then
+    first_flags=()
+    cat >>"$folder/prometheus.yml" <<EOF
+isobar:
+  alertmanager_file: alertmanager.yml
+  ha: {enabled: true}
+  retention: [{match: '{__name__=~"job:.*"}', time: 30d}]
+  stream_aggregation: [{match: prometheus_http_requests_total, interval: 1m, without: [handler], outputs: [total]}]
+  tenancy:
+    limits: {max_series: 2000000, limits_per_label_set: [{label_set: {job: a}, limits: {max_series: 200000}}]}
+EOF
+fi
+
 node() { # node NAME BINARY FLAGS...: in the background, its log in a file
     "${@:2}" --config.file="$folder/prometheus.yml" --storage.tsdb.path="$folder/$1" --node.name="$1" --cluster.bootstrap-expect=3 \
         --cluster.join=127.0.0.1:9495,127.0.0.1:9496,127.0.0.1:9497 \
         --cluster.listen-address="127.0.0.1:$((web[$1] + 5))" --web.listen-address="127.0.0.1:${web[$1]}" >>"$folder/$1.log" 2>&1 &
     pids[$1]=$!
 }
+restart() { # restart NAME BINARY FLAGS...
+    kill "${pids[$1]}"
+    wait "${pids[$1]}" || { tail "$folder/$1.log"; exit 1; }
+    node "$@"
+    ready "$1" "${web[$1]}"
+}
+drift() { # prints the settings and scrape jobs that any node reports as differing
+    for port in "${web[@]}"; do
+        curl -fsS "http://127.0.0.1:$port/metrics" | sed -n "/^isobar_cluster_settings_drift [1-9]/s/^/port $port: /p"
+        curl -fsS "http://127.0.0.1:$port/api/v1/targets" | sed -n 's/.*\(the configuration of node [^"]*\).*/\1\n/p'
+    done
+}
 roll() { # roll WHAT BINARY FLAGS...
     for name in a b c; do
+        restart "$name" "${@:2}"
         sleep 5
-        kill "${pids[$name]}"
-        wait "${pids[$name]}" || { tail "$folder/$name.log"; exit 1; }
-        node "$name" "${@:2}"
-        ready "$name" "${web[$name]}"
-        echo "node $name is $1 and ready"
+        differences=$(drift)
+        [ -z "$differences" ] || { echo "$differences"; "$new" cluster status --server=http://127.0.0.1:9490; exit 1; }
+        echo "node $name is $1 and ready, no drift"
         for port in 9493 9494; do
             "$new" query instant --server="http://127.0.0.1:$port" 'count by (__region__) (up)' | grep '__region__="eu"' >/dev/null
         done
@@ -61,10 +104,11 @@ pids[new]=$!
 pids[old]=$!
 ready new 9493
 ready old 9494
-"${LOAD_BIN:-$target/cluster-load}" 130 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
+"${LOAD_BIN:-$target/cluster-load}" 140 127.0.0.1:9490 127.0.0.1:9491 127.0.0.1:9492 &
 pids[load]=$!
-roll "new with format 2" "$new" --storage.format=2
-# For what begins once all nodes know it.
+sleep 5
+roll new "$new" "${first_flags[@]}"
+# Gives time to the features that start once all nodes support them.
 sleep 15
 roll "$released again" "$old"
 roll new "$new"
@@ -75,3 +119,9 @@ done
 echo "all nodes use format 3"
 kill -0 "${pids[load]}" || { echo "the load ended before the last node was back"; exit 1; }
 wait "${pids[load]}"
+
+# The check above proves nothing unless it detects a real difference.
+restart c "$new" --web.external-url=http://other.example
+sleep 5
+[ -n "$(drift)" ] || { echo "a different external URL is not reported as drift"; exit 1; }
+echo "a different external URL is reported as drift"
