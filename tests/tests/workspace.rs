@@ -1,5 +1,5 @@
-//! Rules for the whole workspace: which crate may depend on which, which licences dependencies may
-//! have, and that files named in the docs exist.
+//! Rules for the whole workspace: which crate may depend on which, that every dependency is used
+//! and has an allowed licence, and that files named in the docs exist.
 //!
 //! Both lists are kept in documents (`ARCHITECTURE.md`, `deny.toml`); the tests compare them with cargo's
 //! metadata.
@@ -94,6 +94,54 @@ fn only_the_owning_crate_depends_on_each_third_party_engine() {
             }
         }
     }
+}
+
+/// Returns whether Rust `source` begins a path with the crate `name`.
+fn names_crate(source: &str, name: &str) -> bool {
+    source.match_indices(name).any(|(start, _)| {
+        let before = &source[..start];
+        let after = &source[start + name.len()..];
+        let continues_a_word = before.ends_with(|c: char| c.is_alphanumeric() || c == '_');
+        let continues_a_path = before.ends_with("::") && !before.ends_with(" ::");
+        let is_imported = before.ends_with("use ") && after.starts_with([';', ' ']);
+        !continues_a_word && !continues_a_path && (after.starts_with("::") || is_imported)
+    })
+}
+
+#[test]
+fn every_dependency_is_used() {
+    let metadata = cargo_metadata(&["--no-deps"]);
+    let mut unused = Vec::new();
+    let mut declared = BTreeSet::new();
+
+    for package in metadata["packages"].as_array().expect("packages") {
+        let manifest = Path::new(package["manifest_path"].as_str().expect("a manifest"));
+        let mut files = Vec::new();
+        collect_files(manifest.parent().expect("a directory"), "rs", &mut files);
+        let source: String =
+            files.iter().map(|file| std::fs::read_to_string(file).expect("a file")).collect();
+
+        for dependency in package["dependencies"].as_array().expect("dependencies") {
+            let name = dependency["name"].as_str().expect("a name");
+            declared.insert(name);
+
+            let library = match name {
+                "md-5" => "md5".to_owned(),
+                _ => name.replace('-', "_"),
+            };
+            if !names_crate(&source, &library) {
+                unused.push(format!("{}: {name}", manifest.display()));
+            }
+        }
+    }
+
+    let manifest = std::fs::read_to_string(workspace_root().join("Cargo.toml")).expect("a manifest");
+    let shared = manifest.split("[workspace.dependencies]").nth(1).expect("workspace dependencies");
+    let entries = shared.lines().take_while(|line| !line.starts_with('['));
+    let names = entries.filter_map(|line| Some(line.split_once(" = ")?.0));
+    unused.extend(names.filter(|name| !declared.contains(name)).map(|name| format!("Cargo.toml: {name}")));
+
+    assert!(unused.is_empty(), "unused dependencies: {unused:#?}");
 }
 
 /// Returns the strings of the first list `key = [ … ]` in a TOML text.

@@ -3,6 +3,8 @@
 
 use std::ops::Range;
 
+pub(crate) use model::varint::{push as put_varint, unzigzag as decode_zigzag};
+
 use crate::{DecodeError, check_limit};
 
 /// The protobuf wire type of a field.
@@ -258,15 +260,6 @@ impl<'a> WireReader<'a> {
     }
 }
 
-/// Appends `value` as a varint.
-pub(crate) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
 /// Appends a varint field, unless the value is 0.
 pub(crate) fn put_varint_field(out: &mut Vec<u8>, field: u32, value: u64) {
     if value != 0 {
@@ -287,11 +280,6 @@ pub(crate) fn put_text(out: &mut Vec<u8>, field: u32, text: &str) {
     if !text.is_empty() {
         put_bytes(out, field, text.as_bytes());
     }
-}
-
-/// Decodes a zigzag-encoded integer.
-pub(crate) fn decode_zigzag(value: u64) -> i64 {
-    (value >> 1) as i64 ^ -((value & 1) as i64)
 }
 
 /// Decodes the varint at the start of `window`, and returns its value and length. Returns `None` if

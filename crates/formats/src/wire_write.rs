@@ -1,6 +1,8 @@
 //! A protobuf writer over one buffer, the counterpart of `wire`. Fields are written in call order.
 //! Callers choose whether zero values are omitted, as in proto3, or written.
 
+pub(crate) use model::varint::zigzag as encode_zigzag;
+
 /// Appends protobuf fields to a buffer.
 #[derive(Debug, Default)]
 pub(crate) struct WireWriter {
@@ -8,12 +10,8 @@ pub(crate) struct WireWriter {
 }
 
 impl WireWriter {
-    pub(crate) fn write_varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.out.push(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.out.push(value as u8);
+    pub(crate) fn write_varint(&mut self, value: u64) {
+        model::varint::push(&mut self.out, value);
     }
 
     fn write_tag(&mut self, field: u32, wire_type: u32) {
@@ -99,11 +97,6 @@ impl WireWriter {
             self.out.extend_from_slice(&value.to_le_bytes());
         }
     }
-}
-
-/// Zigzag-encodes a signed integer.
-pub(crate) fn encode_zigzag(value: i64) -> u64 {
-    (value << 1 ^ value >> 63) as u64
 }
 
 #[cfg(test)]

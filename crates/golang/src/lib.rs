@@ -21,7 +21,7 @@ pub mod yaml;
 
 pub use decode::Decoder;
 pub use json::to_json;
-pub use model::text::query_escape;
+pub use model::percent::query_escape;
 pub use print::{format, format_value, sprint};
 pub use quote::{quote, unquote};
 pub use strings::{base64_url_decode, query_unescape, to_lower, to_upper};

@@ -1,50 +1,7 @@
-//! Go's quoted strings: `strconv.Quote` and `strconv.Unquote`.
+//! Go's quoted strings: `strconv.Unquote`, and `strconv.Quote` from `model`.
 
-use std::fmt::Write as _;
-
-use model::regex::is_printable;
-
-/// Returns `text` in double quotes with Go's escapes. Printable characters are not escaped.
-pub fn quote(text: &str) -> String {
-    quote_with(text, '"', false)
-}
-
-/// Returns `text` between two `quote` characters. With `ascii`, all non-ASCII characters are
-/// escaped.
-pub(crate) fn quote_with(text: &str, quote: char, ascii: bool) -> String {
-    let mut out = String::with_capacity(text.len() + 2);
-    out.push(quote);
-    for c in text.chars() {
-        push_escaped(&mut out, c, quote, ascii);
-    }
-    out.push(quote);
-    out
-}
-
-fn push_escaped(out: &mut String, c: char, quote: char, ascii: bool) {
-    let named = match c {
-        '\\' => "\\\\",
-        '\x07' => "\\a",
-        '\x08' => "\\b",
-        '\x0c' => "\\f",
-        '\n' => "\\n",
-        '\r' => "\\r",
-        '\t' => "\\t",
-        '\x0b' => "\\v",
-        _ => "",
-    };
-
-    let code = u32::from(c);
-    // Writing into a String cannot fail.
-    let _ = match code {
-        _ if !named.is_empty() => out.write_str(named),
-        _ if c == quote => write!(out, "\\{c}"),
-        _ if is_printable(c) && (c.is_ascii() || !ascii) => out.write_char(c),
-        0..0x80 => write!(out, "\\x{code:02x}"),
-        0x80..0x10000 => write!(out, "\\u{code:04x}"),
-        _ => write!(out, "\\U{code:08x}"),
-    };
-}
+pub use model::quote::quote;
+pub(crate) use model::quote::quote_with;
 
 /// Returns the value of a literal in double quotes, single quotes or backticks, or `None` if it is
 /// malformed. Invalid UTF-8 bytes become U+FFFD.

@@ -16,6 +16,8 @@ use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+pub use model::percent::percent_encode;
+
 use crate::auth::aws::Credentials;
 use crate::auth::cache::CredentialCache;
 use crate::auth::sigv4::{SigningInput, canonical_url, signature_headers};
@@ -302,19 +304,6 @@ fn error_excerpt(body: &[u8]) -> String {
     let words: Vec<&str> = text.split_whitespace().collect();
     let text: String = words.join(" ").chars().take(MAX_EXCERPT_CHARS).collect();
     if text.is_empty() { text } else { format!(": {text}") }
-}
-
-/// Percent-encodes `text` for use as a path segment or a query value.
-pub fn percent_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
 }
 
 /// Builds a query string such as `a=b&c=d`, percent-encoding names and values.

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use model::text::{query_escape, without_passwords};
+use model::percent::{percent_decode, query_escape};
+use model::text::without_passwords;
 
 use crate::config::{Auth, HttpConfig};
 use crate::secret::Source;
@@ -103,18 +104,6 @@ pub fn redact_replacement<'r>(target_label: &str, replacement: &'r str) -> Cow<'
 /// Returns whether a label becomes a query parameter whose name suggests a secret.
 pub fn is_secret_label(name: &str) -> bool {
     name.strip_prefix("__param_").is_some_and(is_secret_parameter)
-}
-
-fn percent_decode(text: &str) -> String {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
-    for part in parts {
-        match part.get(..2).and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(byte) => bytes.extend([byte].iter().chain(&part.as_bytes()[2..])),
-            None => bytes.extend(b"%".iter().chain(part.as_bytes())),
-        }
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Redacts the secrets of a client from server responses, because error pages repeat the URL and

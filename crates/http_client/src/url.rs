@@ -1,10 +1,10 @@
 //! URLs of HTTP requests: parsing, redirects, masking for display, and the hosts that may receive
 //! credentials.
 
-use std::fmt::Write as _;
 use std::net::IpAddr;
 
 use http::Uri;
+use model::percent::{AsciiSet, CONTROLS, percent_decode, percent_encode_set};
 
 /// An absolute `http` or `https` URL with a host. Its user information is stored separately, so
 /// that it is never sent or shown as part of the URL.
@@ -27,7 +27,7 @@ impl Url {
         let end = rest.find(['/', '?']).unwrap_or(rest.len());
         let (authority, path) = rest.split_at(end);
         let (user, host) = match authority.rsplit_once('@') {
-            Some((user, host)) => (Some(decode_percent(user)), host),
+            Some((user, host)) => (Some(percent_decode(user)), host),
             None => (None, authority),
         };
         if host.is_empty() || host.starts_with(':') {
@@ -147,39 +147,18 @@ impl Url {
 
 /// Percent-encodes the characters that are not allowed anywhere in a URL.
 fn encode_forbidden(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        if c.is_ascii_graphic() && !"\"<>\\^`{|}".contains(c) {
-            out.push(c);
-        } else {
-            let mut bytes = [0; 4];
-            for byte in c.encode_utf8(&mut bytes).bytes() {
-                // Writing into a String cannot fail.
-                let _ = write!(out, "%{byte:02X}");
-            }
-        }
-    }
-    out
-}
-
-pub(crate) fn decode_percent(text: &str) -> String {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut index = 0;
-    while index < bytes.len() {
-        let code = bytes.get(index + 1..index + 3).and_then(|hex| std::str::from_utf8(hex).ok());
-        match code.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(byte) if bytes[index] == b'%' => {
-                out.push(byte);
-                index += 3;
-            }
-            _ => {
-                out.push(bytes[index]);
-                index += 1;
-            }
-        }
-    }
-    String::from_utf8_lossy(&out).into_owned()
+    const FORBIDDEN: &AsciiSet = &CONTROLS
+        .add(b' ')
+        .add(b'"')
+        .add(b'<')
+        .add(b'>')
+        .add(b'\\')
+        .add(b'^')
+        .add(b'`')
+        .add(b'{')
+        .add(b'|')
+        .add(b'}');
+    percent_encode_set(text, FORBIDDEN)
 }
 
 #[cfg(test)]

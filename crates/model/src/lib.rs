@@ -1,7 +1,8 @@
 //! The values shared by all crates: labels, samples, histograms, matchers, ids, failure codes, and
 //! the seams (traits with two real implementations) at which the crates meet.
 //!
-//! This crate does no I/O, reads no clock, and depends on no async runtime or wire format.
+//! This crate does no I/O, reads no clock, and depends on no async runtime. It also has the small
+//! encodings that several crates share: `varint`, `wire`, `percent` and `quote`.
 
 pub mod code;
 pub mod digest;
@@ -15,6 +16,8 @@ pub mod matcher;
 pub mod message_markers;
 pub mod metadata;
 pub mod number;
+pub mod percent;
+pub mod quote;
 pub mod regex;
 pub mod relabel;
 pub mod sample;
@@ -26,6 +29,7 @@ pub mod text;
 pub mod time;
 pub mod varint;
 pub mod watermark;
+pub mod wire;
 
 pub use code::{Code, Failure};
 pub use fair_semaphore::{FairPermit, FairSemaphore};

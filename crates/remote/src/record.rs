@@ -4,7 +4,7 @@
 //! Each item is a type byte followed by varints, length-prefixed strings and 8-byte floats. Series
 //! numbers and timestamps are encoded as deltas from the previous item.
 
-use model::{Exemplar, Labels, MetricKind, MetricMetadata, Sample};
+use model::{Exemplar, Labels, MetricKind, MetricMetadata, Sample, varint};
 
 /// The error for a record that cannot be decoded although its checksum matches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,16 +115,12 @@ impl Writer {
         self.previous = DeltaBase { series: series.into(), timestamp };
     }
 
-    fn write_varint(&mut self, mut value: u64) {
-        while value >= 0x80 {
-            self.out.push(value as u8 | 0x80);
-            value >>= 7;
-        }
-        self.out.push(value as u8);
+    fn write_varint(&mut self, value: u64) {
+        varint::push(&mut self.out, value);
     }
 
     fn write_signed_varint(&mut self, value: i64) {
-        self.write_varint((value << 1 ^ value >> 63) as u64);
+        self.write_varint(varint::zigzag(value));
     }
 
     fn write_length_prefixed(&mut self, bytes: &[u8]) {
@@ -214,25 +210,13 @@ impl<'a> ItemReader<'a> {
     }
 
     fn read_varint(&mut self) -> Result<u64, CorruptRecord> {
-        let mut value = 0;
-        let mut shift = 0;
-        loop {
-            let (byte, rest) = self.rest.split_first().ok_or(CorruptRecord)?;
-            self.rest = rest;
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Ok(value);
-            }
-            shift += 7;
-            if shift > 63 {
-                return Err(CorruptRecord);
-            }
-        }
+        let (value, length) = varint::read(self.rest).map_err(|_| CorruptRecord)?;
+        self.rest = &self.rest[length..];
+        Ok(value)
     }
 
     fn read_signed_varint(&mut self) -> Result<i64, CorruptRecord> {
-        let value = self.read_varint()?;
-        Ok((value >> 1) as i64 ^ -((value & 1) as i64))
+        self.read_varint().map(varint::unzigzag)
     }
 
     fn read_length_prefixed(&mut self) -> Result<&'a [u8], CorruptRecord> {

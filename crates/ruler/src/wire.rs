@@ -1,8 +1,6 @@
 //! Encoding of group and alert views, for peers and for the records of `keep_firing`.
 
-use std::collections::BTreeMap;
-
-use model::Labels;
+use model::wire::Wire;
 
 use crate::evaluation::AlertState;
 use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};
@@ -10,40 +8,15 @@ use crate::view::{AlertView, AlertingView, GroupView, Health, RuleView};
 /// The version of the encoding. Data with any other version is rejected.
 const VERSION: u8 = 1;
 
-/// A value with a binary encoding. `take` consumes it from the front of `input`, and returns `None`
-/// if the bytes are corrupt.
-pub(crate) trait Wire: Sized {
-    fn put(&self, out: &mut Vec<u8>);
-    fn take(input: &mut &[u8]) -> Option<Self>;
-}
-
-macro_rules! numbers {
-    ($($type:ty),*) => {$(
-        impl Wire for $type {
-            fn put(&self, out: &mut Vec<u8>) {
-                out.extend_from_slice(&self.to_le_bytes());
-            }
-
-            fn take(input: &mut &[u8]) -> Option<Self> {
-                let (number, rest) = input.split_first_chunk()?;
-                *input = rest;
-                Some(Self::from_le_bytes(*number))
-            }
-        }
-    )*};
-}
-
-numbers!(u8, u32, u64, i64, f64);
-
 macro_rules! structs {
     ($($type:ident { $($field:ident),* })*) => {$(
         impl Wire for $type {
-            fn put(&self, out: &mut Vec<u8>) {
-                $(self.$field.put(out);)*
+            fn write_to(&self, out: &mut Vec<u8>) {
+                $(self.$field.write_to(out);)*
             }
 
-            fn take(input: &mut &[u8]) -> Option<Self> {
-                Some(Self { $($field: Wire::take(input)?),* })
+            fn read_from(input: &mut &[u8]) -> Option<Self> {
+                Some(Self { $($field: Wire::read_from(input)?),* })
             }
         }
     )*};
@@ -60,12 +33,12 @@ structs! {
 macro_rules! choices {
     ($($type:ty: $($value:path),*;)*) => {$(
         impl Wire for $type {
-            fn put(&self, out: &mut Vec<u8>) {
+            fn write_to(&self, out: &mut Vec<u8>) {
                 out.extend([$($value),*].iter().position(|value| value == self).map(|at| at as u8));
             }
 
-            fn take(input: &mut &[u8]) -> Option<Self> {
-                [$($value),*].get(usize::from(u8::take(input)?)).copied()
+            fn read_from(input: &mut &[u8]) -> Option<Self> {
+                [$($value),*].get(usize::from(u8::read_from(input)?)).copied()
             }
         }
     )*};
@@ -76,108 +49,23 @@ choices! {
     AlertState: AlertState::Inactive, AlertState::Pending, AlertState::Firing;
 }
 
-impl Wire for usize {
-    fn put(&self, out: &mut Vec<u8>) {
-        (*self as u64).put(out);
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        usize::try_from(u64::take(input)?).ok()
-    }
-}
-
-fn put_bytes(bytes: &[u8], out: &mut Vec<u8>) {
-    (bytes.len() as u32).put(out);
-    out.extend_from_slice(bytes);
-}
-
-fn take_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = u32::take(input)? as usize;
-    let (bytes, rest) = input.split_at_checked(length)?;
-    *input = rest;
-    Some(bytes)
-}
-
-impl Wire for String {
-    fn put(&self, out: &mut Vec<u8>) {
-        put_bytes(self.as_bytes(), out);
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        std::str::from_utf8(take_bytes(input)?).ok().map(str::to_owned)
-    }
-}
-
-impl Wire for Labels {
-    fn put(&self, out: &mut Vec<u8>) {
-        put_bytes(self.as_bytes(), out);
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        Labels::from_canonical(take_bytes(input)?).ok()
-    }
-}
-
-impl Wire for BTreeMap<String, String> {
-    fn put(&self, out: &mut Vec<u8>) {
-        (self.len() as u32).put(out);
-        for (name, value) in self {
-            name.put(out);
-            value.put(out);
-        }
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        (0..u32::take(input)?).map(|_| Some((String::take(input)?, String::take(input)?))).collect()
-    }
-}
-
-impl<T: Wire> Wire for Option<T> {
-    fn put(&self, out: &mut Vec<u8>) {
-        out.push(u8::from(self.is_some()));
-        if let Some(value) = self {
-            value.put(out);
-        }
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        match u8::take(input)? {
-            0 => Some(None),
-            _ => T::take(input).map(Some),
-        }
-    }
-}
-
-impl<T: Wire> Wire for Vec<T> {
-    fn put(&self, out: &mut Vec<u8>) {
-        (self.len() as u32).put(out);
-        self.iter().for_each(|value| value.put(out));
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        // A corrupt count cannot cause a large allocation, because each value consumes at least one
-        // byte.
-        (0..u32::take(input)?).map(|_| T::take(input)).collect()
-    }
-}
-
 /// Encodes `value`, preceded by the version byte.
 pub(crate) fn encode(value: &impl Wire) -> Vec<u8> {
-    let mut out = vec![VERSION];
-    value.put(&mut out);
-    out
+    model::wire::encode(VERSION, value)
 }
 
 /// Decodes the output of [`encode`]. Returns `None` if the bytes are corrupt or have another
 /// version.
 pub(crate) fn decode<T: Wire>(bytes: &[u8]) -> Option<T> {
-    let (&VERSION, mut rest) = bytes.split_first()? else { return None };
-    let value = T::take(&mut rest)?;
-    rest.is_empty().then_some(value)
+    model::wire::decode(VERSION, bytes)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
+    use model::Labels;
+
     use super::*;
 
     #[test]

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use model::seam::{ClusterTargets, TargetMetadata, TargetStatus, TargetsView as _};
-use model::{Failure, Labels, MetricKind, MetricMetadata, NodeId};
+use model::wire::{Wire, decode, encode};
+use model::{Failure, Labels, MetricMetadata, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Manager;
 use crate::peer_request::{PeerRequest, VERSION};
 use crate::pool::target_updates::{TargetsRequest, TargetsResponse as Findings};
 use crate::sharding::CoordinationStore;
-use crate::wire::{Wire, decode, encode};
 
 /// The timeout of a request for another node's targets.
 const RPC_TIMEOUT: Duration = Duration::from_secs(3);
@@ -31,82 +31,22 @@ struct NodeTargets {
     pools: BTreeMap<String, u64>,
 }
 
-const HEALTH_NAMES: [&str; 3] = ["unknown", "up", "down"];
-
-impl Wire for TargetStatus {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.discovered_labels.put(out);
-        self.labels.put(out);
-        let texts = [
-            &self.scrape_pool,
-            &self.scrape_url,
-            &self.global_url,
-            &self.last_error,
-            &self.last_warning,
-            &self.node_reason,
-        ];
-        texts.into_iter().for_each(|text| text.put(out));
-        (self.last_scrape_ms, self.last_scrape_duration).put(out);
-        (self.interval_ms, self.timeout_ms).put(out);
-        (HEALTH_NAMES.iter().position(|health| *health == self.health).unwrap_or(0) as u8).put(out);
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        let (discovered_labels, labels) = Wire::take(input)?;
-        let (scrape_pool, scrape_url, global_url) = Wire::take(input)?;
-        let (last_error, last_warning, why) = Wire::take(input)?;
-        let (last_scrape_ms, last_scrape_duration) = Wire::take(input)?;
-        let (interval_ms, timeout_ms) = Wire::take(input)?;
-        let health = HEALTH_NAMES.get(usize::from(u8::take(input)?))?;
-
-        Some(Self {
-            discovered_labels,
-            labels,
-            scrape_pool,
-            scrape_url,
-            global_url,
-            last_error,
-            last_warning,
-            last_scrape_ms,
-            last_scrape_duration,
-            health,
-            interval_ms,
-            timeout_ms,
-            node: String::new(),
-            node_reason: why,
-        })
-    }
-}
-
 impl Wire for NodeTargets {
-    fn put(&self, out: &mut Vec<u8>) {
-        self.active.put(out);
-        self.pools.put(out);
+    fn write_to(&self, out: &mut Vec<u8>) {
+        self.active.write_to(out);
+        self.pools.write_to(out);
     }
 
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        Some(Self { active: Wire::take(input)?, pools: Wire::take(input)? })
-    }
-}
-
-impl Wire for MetricMetadata {
-    fn put(&self, out: &mut Vec<u8>) {
-        (self.kind as u8).put(out);
-        [&self.family, &self.help, &self.unit].into_iter().for_each(|text| text.put(out));
-    }
-
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        let kind = MetricKind::from_number(u64::from(u8::take(input)?));
-        let (family, help, unit) = Wire::take(input)?;
-        Some(Self { family, kind, help, unit })
+    fn read_from(input: &mut &[u8]) -> Option<Self> {
+        Some(Self { active: Wire::read_from(input)?, pools: Wire::read_from(input)? })
     }
 }
 
 /// Returns a hash that identifies a target across nodes.
 fn target_key(target: &TargetStatus) -> u64 {
     let mut bytes = target.labels.as_bytes().to_vec();
-    target.scrape_pool.put(&mut bytes);
-    target.scrape_url.put(&mut bytes);
+    target.scrape_pool.write_to(&mut bytes);
+    target.scrape_url.write_to(&mut bytes);
     xxh3_64(&bytes)
 }
 

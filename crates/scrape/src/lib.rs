@@ -48,7 +48,6 @@ mod sharding;
 mod shared;
 mod target;
 mod target_loop;
-mod wire;
 
 pub use config::{Config, DEFAULT_BODY_LIMIT, Escaping, JobConfig};
 pub use error::ScrapeError;

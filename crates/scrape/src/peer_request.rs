@@ -1,6 +1,6 @@
 //! The requests that scrapers send to each other.
 
-use crate::wire::Wire;
+use model::wire::Wire;
 
 /// The encoding version of peer requests and responses.
 pub(crate) const VERSION: u8 = 1;
@@ -32,7 +32,7 @@ impl PeerRequest {
     /// Encodes the request followed by `payload`.
     pub(crate) fn encode_with_payload(self, payload: &impl Wire) -> Vec<u8> {
         let mut request = self.encode();
-        payload.put(&mut request);
+        payload.write_to(&mut request);
         request
     }
 
@@ -40,6 +40,6 @@ impl PeerRequest {
     /// malformed.
     pub(crate) fn decode_payload<T: Wire>(self, request: &[u8]) -> Option<T> {
         let mut rest = request.strip_prefix(&*self.encode())?;
-        T::take(&mut rest).filter(|_| rest.is_empty())
+        T::read_from(&mut rest).filter(|_| rest.is_empty())
     }
 }

@@ -189,7 +189,7 @@ async fn sync_assignments(
 ) -> Result<(), Failure> {
     if let Some(jobs) = jobs {
         let key = format!("{JOBS_KEY_PREFIX}{:016x}", store.node_id().0);
-        let value = crate::wire::encode(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
+        let value = model::wire::encode(JOBS_VERSION, &jobs.into_iter().collect::<Vec<_>>());
         if store.read(&key)?.first().map(|(_, stored)| stored) != Some(&value) {
             store.write_node_key(key, value).await?;
         }

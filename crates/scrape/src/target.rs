@@ -11,6 +11,7 @@ use formats::protobuf::HistogramOptions;
 use http_client::{
     MASK, Redactor, is_secret_label, is_secret_parameter, redact_url, redact_urls, redacted_address,
 };
+use model::percent::{AsciiSet, NOT_UNRESERVED, percent_encode_set, query_escape};
 use model::relabel::relabel;
 use model::time::{format_duration, parse_duration};
 use model::{Labels, LabelsBuilder};
@@ -314,8 +315,7 @@ fn build_scrape_url(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> 
     let get = |name| labels.get(name).unwrap_or("");
     let path = get(METRICS_PATH);
     let slash = if path.is_empty() || path.starts_with('/') { "" } else { "/" };
-    let mut url =
-        format!("{}://{}{slash}{}", get(SCHEME), get(ADDRESS), percent_encode(path, b"-_.~$&+,/:;=@"));
+    let mut url = format!("{}://{}{slash}{}", get(SCHEME), get(ADDRESS), escape_path(path));
 
     let mut separator = '?';
     for (name, values) in &params {
@@ -326,23 +326,26 @@ fn build_scrape_url(labels: &Labels, params: &BTreeMap<String, Vec<String>>) -> 
                 if i > 0 {
                     url.push('=');
                 }
-                url.push_str(&percent_encode(part, b"-_.~ ").replace(' ', "+"));
+                url.push_str(&query_escape(part));
             }
         }
     }
     url
 }
 
-fn percent_encode(text: &str, unescaped: &[u8]) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || unescaped.contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
+/// Escapes the path of a URL as Go's `net/url` does.
+fn escape_path(path: &str) -> String {
+    const ESCAPED: &AsciiSet = &NOT_UNRESERVED
+        .remove(b'$')
+        .remove(b'&')
+        .remove(b'+')
+        .remove(b',')
+        .remove(b'/')
+        .remove(b':')
+        .remove(b';')
+        .remove(b'=')
+        .remove(b'@');
+    percent_encode_set(path, ESCAPED)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@
 //! and number of ranges; for each range the delta from the previous range's first key, and the
 //! shard. All fields are LEB128 varints.
 
-use model::{Epoch, ShardId};
+use model::{Epoch, ShardId, varint};
 
 use crate::TopologyError;
 use crate::shard_map::{KeyRange, MapVersion, ShardMap};
@@ -13,18 +13,18 @@ use crate::shard_map::{KeyRange, MapVersion, ShardMap};
 /// Encodes `map` in the format described in the module documentation.
 pub fn encode(map: &ShardMap) -> Vec<u8> {
     let mut out = Vec::new();
-    write_varint(&mut out, map.epoch().0);
-    write_varint(&mut out, u64::from(map.scheme()));
-    write_varint(&mut out, map.versions().len() as u64);
+    varint::push(&mut out, map.epoch().0);
+    varint::push(&mut out, u64::from(map.scheme()));
+    varint::push(&mut out, map.versions().len() as u64);
 
     for version in map.versions() {
         let day = version.valid_from_day();
-        write_varint(&mut out, (day << 1 ^ day >> 63) as u64);
-        write_varint(&mut out, version.ranges().len() as u64);
+        varint::push(&mut out, varint::zigzag(day));
+        varint::push(&mut out, version.ranges().len() as u64);
         let mut previous = 0;
         for range in version.ranges() {
-            write_varint(&mut out, range.first - previous);
-            write_varint(&mut out, u64::from(range.shard.0));
+            varint::push(&mut out, range.first - previous);
+            varint::push(&mut out, u64::from(range.shard.0));
             previous = range.first;
         }
     }
@@ -41,7 +41,7 @@ pub fn decode(bytes: &[u8]) -> Result<ShardMap, TopologyError> {
     let mut versions = Vec::new();
     for _ in 0..n_versions {
         let day = read_varint(bytes, &mut offset)?;
-        let day = (day >> 1) as i64 ^ -((day & 1) as i64);
+        let day = varint::unzigzag(day);
         let n_ranges = read_varint(bytes, &mut offset)?;
 
         let mut ranges = Vec::new();
@@ -62,29 +62,11 @@ pub fn decode(bytes: &[u8]) -> Result<ShardMap, TopologyError> {
     ShardMap::new(epoch, scheme, versions)
 }
 
-fn write_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
-}
-
 fn read_varint(bytes: &[u8], offset: &mut usize) -> Result<u64, TopologyError> {
-    let start = *offset;
-    let mut value = 0u64;
-    for shift in (0..64).step_by(7) {
-        let byte = *bytes.get(*offset).ok_or(TopologyError::Corrupt(start))?;
-        *offset += 1;
-        if shift == 63 && byte > 1 {
-            return Err(TopologyError::Corrupt(start));
-        }
-        value |= u64::from(byte & 0x7f) << shift;
-        if byte & 0x80 == 0 {
-            return Ok(value);
-        }
-    }
-    Err(TopologyError::Corrupt(start))
+    let rest = bytes.get(*offset..).unwrap_or_default();
+    let (value, length) = varint::read(rest).map_err(|_| TopologyError::Corrupt(*offset))?;
+    *offset += length;
+    Ok(value)
 }
 
 fn read_varint_u32(bytes: &[u8], offset: &mut usize) -> Result<u32, TopologyError> {

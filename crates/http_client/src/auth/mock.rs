@@ -9,6 +9,7 @@ use aws_lc_rs::rsa::{KeyPair, KeySize};
 use aws_lc_rs::signature::{self, KeyPair as _, UnparsedPublicKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use model::percent::percent_decode;
 use model::seam::fake::ManualClock;
 use serde_json::{Value, json};
 
@@ -16,7 +17,6 @@ use crate::api::Api;
 use crate::common::ConnectionContext;
 use crate::config::HttpConfig;
 use crate::test_server::{RecordedRequest, Server, TestResponse, ok_response, test_connection_context};
-use crate::url::decode_percent;
 
 static KEY: LazyLock<KeyPair> = LazyLock::new(|| KeyPair::generate(KeySize::Rsa2048).unwrap());
 
@@ -84,7 +84,7 @@ pub(super) fn status_response(code: u16, body: impl Into<String>) -> TestRespons
 pub(super) fn parse_form(request: &RecordedRequest) -> BTreeMap<String, String> {
     let body = String::from_utf8_lossy(&request.body).replace('+', " ");
     let pairs = body.split('&').filter_map(|pair| pair.split_once('='));
-    pairs.map(|(name, value)| (name.to_owned(), decode_percent(value))).collect()
+    pairs.map(|(name, value)| (name.to_owned(), percent_decode(value))).collect()
 }
 
 /// Returns the ID of the access key that signed a request.

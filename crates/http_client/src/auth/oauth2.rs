@@ -14,6 +14,8 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 
+use model::percent::{percent_decode, query_escape};
+
 use super::environment::first_non_empty;
 use super::jwt::{self, JWT_BEARER};
 use crate::common::{ConnectionContext, load_source};
@@ -21,7 +23,7 @@ use crate::config::{HttpConfig, JwtGrant, OAuth2};
 use crate::error::ClientError;
 use crate::secret::Secret;
 use crate::transport::{SendError, Transport};
-use crate::url::{Url, decode_percent};
+use crate::url::Url;
 
 /// The maximum size of a token server's response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -126,7 +128,7 @@ impl TokenSource {
         let grant = ("grant_type", "client_credentials");
         let id = &self.config.client_id;
         match self
-            .post_form(&[grant], Some(format!("{}:{}", form_encode(id), form_encode(client_secret))))
+            .post_form(&[grant], Some(format!("{}:{}", query_escape(id), query_escape(client_secret))))
             .await
         {
             // The server may expect the credentials in the form instead. The response to that
@@ -176,7 +178,7 @@ impl TokenSource {
         let form = form.filter(|(name, value)| !value.is_empty() && !params.contains_key(*name));
         let form = form.chain(params.iter().map(|(name, value)| (name.as_str(), value.expose())));
         let pairs: Vec<String> =
-            form.map(|(name, value)| format!("{}={}", form_encode(name), form_encode(value))).collect();
+            form.map(|(name, value)| format!("{}={}", query_escape(name), query_escape(value))).collect();
 
         let failed = |e: String| TokenError::Failed(oauth2_error(e));
         let mut request = Request::post(self.url.uri())
@@ -242,7 +244,7 @@ fn oauth2_error(reason: String) -> ClientError {
 /// Parses a form-encoded response, which some older servers send.
 fn parse_form_response(body: &[u8]) -> Option<TokenResponse> {
     let pairs = std::str::from_utf8(body).ok()?.trim().split('&').filter_map(|pair| pair.split_once('='));
-    let fields = pairs.map(|(name, value)| (name, decode_percent(&value.replace('+', " "))));
+    let fields = pairs.map(|(name, value)| (name, percent_decode(&value.replace('+', " "))));
     serde_json::from_value(fields.collect()).ok()
 }
 
@@ -250,20 +252,6 @@ fn parse_form_response(body: &[u8]) -> Option<TokenResponse> {
 fn parse_expires_in(value: &Value) -> Option<u64> {
     let number = value.as_u64().or_else(|| value.as_str().and_then(|text| text.parse().ok()));
     number.filter(|seconds| *seconds > 0)
-}
-
-/// Form-encodes `text`: spaces become `+`, and all bytes but letters, digits and `-_.~` become
-/// `%xx`.
-fn form_encode(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(char::from(byte)),
-            b' ' => out.push('+'),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
 }
 
 #[cfg(test)]

@@ -3,13 +3,14 @@
 use aws_lc_rs::{digest, hmac};
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::{HeaderMap, HeaderName, HeaderValue, Method};
+use model::percent::percent_decode;
 use model::time::format_rfc3339;
 
 use super::aws::Credentials;
 use crate::api::percent_encode;
 use crate::common::sensitive_header_value;
 use crate::error::ClientError;
-use crate::url::{Url, decode_percent};
+use crate::url::Url;
 
 /// The header with the session token of temporary credentials.
 pub(super) const SECURITY_TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");
@@ -32,7 +33,7 @@ pub(crate) fn canonical_url(url: &Url, path: &str) -> Result<Url, ClientError> {
     let uri = url.uri();
     let origin = url.origin();
     let origin = origin.strip_suffix(if url.is_https() { ":443" } else { ":80" }).unwrap_or(&origin);
-    let escaped = |text: &str| percent_encode(&decode_percent(&text.replace('+', " ")));
+    let escaped = |text: &str| percent_encode(&percent_decode(&text.replace('+', " ")));
     let pairs = uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
     let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     let mut pairs: Vec<_> = pairs.map(|(name, value)| (escaped(name), escaped(value))).collect();

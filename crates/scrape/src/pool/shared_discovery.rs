@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use discovery::Source;
+use model::wire::decode;
 use model::{Code, Failure, NodeId};
 use tokio::time::Instant;
 use topology::buckets::BUCKETS;
@@ -22,7 +23,6 @@ use super::{Pool, State};
 use crate::peer_request::{PeerRequest, VERSION};
 use crate::sharding::CoordinationStore;
 use crate::target::rebuild_node_local_target;
-use crate::wire::decode;
 
 /// How long to wait for peers that are unreachable or not ready before running discovery locally.
 const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);

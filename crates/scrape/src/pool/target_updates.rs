@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use formats::protobuf::HistogramOptions;
 use model::Labels;
+use model::wire::Wire;
 use parking_lot::Mutex;
 use topology::buckets::BUCKETS;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::{Pool, State};
 use crate::target::Target;
-use crate::wire::Wire;
 
 /// How long a removed target is still reported to peers, in addition to three of its scrape
 /// intervals. The node that owns its bucket by then marks its series as ended.
@@ -43,16 +43,16 @@ pub(crate) struct TargetsRequest {
 }
 
 impl Wire for TargetsRequest {
-    fn put(&self, out: &mut Vec<u8>) {
-        (self.job, self.fingerprint, self.checksum).put(out);
-        self.buckets.put(out);
-        self.known_hashes.put(out);
-        self.max_wait_ms.put(out);
+    fn write_to(&self, out: &mut Vec<u8>) {
+        (self.job, self.fingerprint, self.checksum).write_to(out);
+        self.buckets.write_to(out);
+        self.known_hashes.write_to(out);
+        self.max_wait_ms.write_to(out);
     }
 
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        let (job, fingerprint, checksum) = Wire::take(input)?;
-        let (buckets, known_hashes, max_wait_ms) = Wire::take(input)?;
+    fn read_from(input: &mut &[u8]) -> Option<Self> {
+        let (job, fingerprint, checksum) = Wire::read_from(input)?;
+        let (buckets, known_hashes, max_wait_ms) = Wire::read_from(input)?;
         Some(Self { job, fingerprint, buckets, checksum, known_hashes, max_wait_ms })
     }
 }
@@ -88,7 +88,7 @@ pub(crate) struct TargetChanges {
 }
 
 impl Wire for TargetsResponse {
-    fn put(&self, out: &mut Vec<u8>) {
+    fn write_to(&self, out: &mut Vec<u8>) {
         let kind: u8 = match self {
             Self::Unavailable => 0,
             Self::NotReady => 1,
@@ -97,27 +97,27 @@ impl Wire for TargetsResponse {
             Self::Changes(_) => 4,
         };
 
-        kind.put(out);
+        kind.write_to(out);
         if let Self::Changes(TargetChanges { forced_error, obsolete_hashes, node_local, added, removed }) =
             self
         {
-            forced_error.put(out);
-            obsolete_hashes.put(out);
-            node_local.put(out);
-            added.put(out);
-            removed.put(out);
+            forced_error.write_to(out);
+            obsolete_hashes.write_to(out);
+            node_local.write_to(out);
+            added.write_to(out);
+            removed.write_to(out);
         }
     }
 
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        Some(match u8::take(input)? {
+    fn read_from(input: &mut &[u8]) -> Option<Self> {
+        Some(match u8::read_from(input)? {
             0 => Self::Unavailable,
             1 => Self::NotReady,
             2 => Self::Unchanged,
             3 => Self::ChecksumMismatch,
             4 => {
-                let (forced_error, obsolete_hashes, node_local) = Wire::take(input)?;
-                let (added, removed) = Wire::take(input)?;
+                let (forced_error, obsolete_hashes, node_local) = Wire::read_from(input)?;
+                let (added, removed) = Wire::read_from(input)?;
                 Self::Changes(TargetChanges { forced_error, obsolete_hashes, node_local, added, removed })
             }
             _ => return None,
@@ -126,23 +126,23 @@ impl Wire for TargetsResponse {
 }
 
 impl Wire for Target {
-    fn put(&self, out: &mut Vec<u8>) {
-        (self.key, self.id).put(out);
-        self.labels.put(out);
-        self.discovered.lock().put(out);
-        self.url.put(out);
-        (self.interval.as_millis() as u64, self.timeout.as_millis() as u64).put(out);
+    fn write_to(&self, out: &mut Vec<u8>) {
+        (self.key, self.id).write_to(out);
+        self.labels.write_to(out);
+        self.discovered.lock().write_to(out);
+        self.url.write_to(out);
+        (self.interval.as_millis() as u64, self.timeout.as_millis() as u64).write_to(out);
         let HistogramOptions { native, keep_classic, convert } = self.histograms;
-        (u8::from(native) | u8::from(keep_classic) << 1 | u8::from(convert) << 2).put(out);
-        self.unsupported_reason.put(out);
+        (u8::from(native) | u8::from(keep_classic) << 1 | u8::from(convert) << 2).write_to(out);
+        self.unsupported_reason.write_to(out);
     }
 
-    fn take(input: &mut &[u8]) -> Option<Self> {
-        let (key, id) = Wire::take(input)?;
-        let (labels, discovered, url) = Wire::take(input)?;
-        let (interval, timeout): (u64, u64) = Wire::take(input)?;
-        let flags = u8::take(input)?;
-        let unsupported = Wire::take(input)?;
+    fn read_from(input: &mut &[u8]) -> Option<Self> {
+        let (key, id) = Wire::read_from(input)?;
+        let (labels, discovered, url) = Wire::read_from(input)?;
+        let (interval, timeout): (u64, u64) = Wire::read_from(input)?;
+        let flags = u8::read_from(input)?;
+        let unsupported = Wire::read_from(input)?;
 
         // A zero scrape interval is invalid.
         (interval > 0).then_some(Self {

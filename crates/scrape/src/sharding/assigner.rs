@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use model::wire::decode;
 use model::{Failure, NodeId};
 use topology::buckets::BUCKETS;
 
@@ -12,7 +13,6 @@ use super::table::{AssignmentTable, JobsByNode};
 use super::{CoordinationStore, DEBOUNCE_DELAY, JOBS_KEY_PREFIX, JOBS_VERSION, TABLE_KEY};
 use crate::peer_request::PeerRequest;
 use crate::shared::Shared;
-use crate::wire::decode;
 
 /// How often the nodes are polled for their scrape load.
 const LOAD_POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -7,9 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use model::NodeId;
+use model::wire::{decode, encode};
 use topology::buckets::{BUCKETS, assign_buckets, preferred_node};
-
-use crate::wire::{decode, encode};
 
 /// The encoding version of the table.
 const VERSION: u8 = 1;

@@ -17,6 +17,7 @@
 //! ```
 
 use hashbrown::HashMap;
+use model::varint;
 use roaring::RoaringBitmap;
 
 use super::postings::PostingsView;
@@ -72,8 +73,8 @@ pub(super) fn seal_index(index: &MemIndex, out: &mut Vec<u8>) -> Result<(), Inde
                 let pair = index.pair_at(value.pair);
                 let value = name.values[*value].as_bytes();
                 let shared = previous.iter().zip(value).take_while(|(a, b)| a == b).count();
-                push_varint(&mut block, shared as u64);
-                push_varint(&mut block, (value.len() - shared) as u64);
+                varint::push(&mut block, shared as u64);
+                varint::push(&mut block, (value.len() - shared) as u64);
                 block.extend_from_slice(&value[shared..]);
                 write_postings(pair.postings.as_view(), &mut block, &mut postings)?;
                 previous = value;
@@ -129,13 +130,13 @@ fn write_postings(
     let start = postings.len();
     let kind = match ids {
         PostingsView::Few(few) if few.len() == 1 => {
-            push_varint(block, u64::from(few[0]) << 2 | SINGLE);
+            varint::push(block, u64::from(few[0]) << 2 | SINGLE);
             return Ok(());
         }
         PostingsView::Few(few) => {
             let mut previous = 0;
             for id in &*few {
-                push_varint(postings, u64::from(id - previous));
+                varint::push(postings, u64::from(id - previous));
                 previous = *id;
             }
             LIST
@@ -145,7 +146,7 @@ fn write_postings(
             BITMAP
         }
     };
-    push_varint(block, ((postings.len() - start) as u64) << 2 | kind);
+    varint::push(block, ((postings.len() - start) as u64) << 2 | kind);
     Ok(())
 }
 
@@ -184,8 +185,8 @@ fn write_forward(
             Some(number) => *number,
             None => {
                 let number = checked_u32(shapes.len())?;
-                push_varint(shape_bytes, shape.len() as u64);
-                shape.iter().for_each(|name| push_varint(shape_bytes, u64::from(*name)));
+                varint::push(shape_bytes, shape.len() as u64);
+                shape.iter().for_each(|name| varint::push(shape_bytes, u64::from(*name)));
                 shapes.insert(shape.clone(), number);
                 number
             }
@@ -198,12 +199,12 @@ fn write_forward(
             for (i, (value, previous)) in values.iter().zip(&previous_values).enumerate() {
                 if value != previous {
                     out[bitmap + i / 8] |= 1 << (i % 8);
-                    push_varint(&mut out, u64::from(*value));
+                    varint::push(&mut out, u64::from(*value));
                 }
             }
         } else {
-            push_varint(&mut out, u64::from(number) + 1);
-            values.iter().for_each(|value| push_varint(&mut out, u64::from(*value)));
+            varint::push(&mut out, u64::from(number) + 1);
+            values.iter().for_each(|value| varint::push(&mut out, u64::from(*value)));
         }
         previous_shape = number;
         previous_values.clone_from(&values);
@@ -226,13 +227,4 @@ fn checked_usize(number: u64) -> Result<usize, IndexError> {
 
 fn write_u32_at(block: &mut [u8], offset: usize, number: u32) {
     block[offset..offset + 4].copy_from_slice(&number.to_le_bytes());
-}
-
-#[allow(clippy::cast_possible_truncation, reason = "only the low seven bits are needed")]
-fn push_varint(out: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        out.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.push(value as u8);
 }

@@ -14,6 +14,7 @@ use formats::otlp::OtlpEncoding;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use model::percent::{AsciiSet, CONTROLS, percent_encode_set};
 use model::text::{first_chars, truncate_for_message};
 
 use super::{Message, count_failure, header_text, is_gzip, rpc_code, store_message, unsupported_media};
@@ -90,9 +91,6 @@ fn decode_grpc_frame(body: &Bytes, may_be_gzip: bool) -> Result<Message, ApiErro
 }
 
 fn percent_encode_message(message: &str) -> String {
-    let encode = |byte: u8| match byte {
-        b' '..=b'~' if byte != b'%' => char::from(byte).to_string(),
-        _ => format!("%{byte:02X}"),
-    };
-    first_chars(message, MAX_MESSAGE_CHARS).trim().bytes().map(encode).collect()
+    const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
+    percent_encode_set(first_chars(message, MAX_MESSAGE_CHARS).trim(), ESCAPED)
 }
