@@ -47,6 +47,9 @@ pub struct LoadError(
 
 type GroupTask = (Arc<RunningGroup>, JoinHandle<()>);
 
+/// Resolves when the replacement of a changed group has started.
+type StartSignal = tokio::sync::oneshot::Receiver<()>;
+
 /// Groups with their tasks, by [`Group::id`].
 type Groups = BTreeMap<(String, String, String), GroupTask>;
 
@@ -144,34 +147,11 @@ impl Manager {
             tracing::warn!("{warning}");
         }
 
-        let mut running = std::mem::take(&mut *self.groups.lock());
-        let mut next = BTreeMap::new();
-        let deadline = tokio::time::Instant::now() + REPLACE_GRACE;
-        for group in groups {
-            let (tenant, file, name) = group.id();
-            let id = (tenant.to_owned(), file.to_owned(), name.to_owned());
-            let old = running.remove(&id);
-            if let Some((old, task)) = old {
-                if old.group == group {
-                    next.insert(id, (old, task));
-                    continue;
-                }
-                next.insert(id, self.replace_group((old, task), group, deadline).await);
-                continue;
-            }
-            // Only the groups of the first configuration have state from before a restart to
-            // restore.
-            let state = GroupState::new(&group, *has_applied_before);
-            next.insert(id, self.start_group(group, state));
-        }
-
-        let ids = next.values().map(|(group, _): &(Arc<RunningGroup>, _)| group.group.id_hash());
-        self.published_groups
-            .send_replace(Some(encode_node_groups(self.shared.coordination.local_peer().node, ids).1));
-        *self.groups.lock() = next;
+        let (removed, replacements) = self.swap_groups(groups, *has_applied_before);
+        let _ = tokio::time::timeout(REPLACE_GRACE, join_all(replacements)).await;
         *has_applied_before = true;
 
-        for (old, task) in running.into_values() {
+        for (old, task) in removed.into_values() {
             old.stop.cancel();
             tokio::spawn(async move {
                 // The task ends after its current evaluation.
@@ -180,6 +160,39 @@ impl Manager {
                 old.clean_up_removed_group().await;
             });
         }
+    }
+
+    /// Makes `groups` the running groups in one step, so that readers never see a partial list.
+    /// Returns the removed groups, and a signal for the start of each replacement.
+    fn swap_groups(&self, groups: Vec<Group>, has_applied_before: bool) -> (Groups, Vec<StartSignal>) {
+        let mut running = self.groups.lock();
+        let mut previous = std::mem::take(&mut *running);
+        let mut replacements = Vec::new();
+
+        for group in groups {
+            let (tenant, file, name) = group.id();
+            let id = (tenant.to_owned(), file.to_owned(), name.to_owned());
+            let task = match previous.remove(&id) {
+                Some(old) if old.0.group == group => old,
+                Some(old) => {
+                    let (task, has_started) = self.replace_group(old, group);
+                    replacements.push(has_started);
+                    task
+                }
+                None => {
+                    // Only the groups of the first configuration have state from before a restart
+                    // to restore.
+                    let state = GroupState::new(&group, has_applied_before);
+                    self.start_group(group, state)
+                }
+            };
+            running.insert(id, task);
+        }
+
+        let ids = running.values().map(|(group, _)| group.group.id_hash());
+        let (_, encoded) = encode_node_groups(self.shared.coordination.local_peer().node, ids);
+        self.published_groups.send_replace(Some(encoded));
+        (previous, replacements)
     }
 
     /// Sets whether retention rules select series by their labels, so that the errors of an SLO may expire before its total.
@@ -195,12 +208,7 @@ impl Manager {
 
     /// Replaces a running group. The current evaluation of the old group finishes first, so that
     /// nothing is evaluated twice.
-    async fn replace_group(
-        &self,
-        (old, task): GroupTask,
-        group: Group,
-        deadline: tokio::time::Instant,
-    ) -> GroupTask {
+    fn replace_group(&self, (old, task): GroupTask, group: Group) -> (GroupTask, StartSignal) {
         old.stop.cancel();
         let state = old.snapshot_state().carry_over(&old.group, &group);
         let running = Arc::new(RunningGroup::new(group, state, &self.shared));
@@ -220,9 +228,7 @@ impl Manager {
             new.run().await;
         });
 
-        // Wait until the new group has started, but not beyond the deadline.
-        let _ = tokio::time::timeout_at(deadline, has_started).await;
-        (running, task)
+        ((running, task), has_started)
     }
 
     /// Returns whether some node has completed an evaluation of `group` for a time at or after

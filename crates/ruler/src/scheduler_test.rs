@@ -529,6 +529,24 @@ async fn results_of_a_frozen_node_are_dropped_after_a_takeover() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn groups_stay_listed_while_a_reload_waits_for_an_evaluation() {
+    let world = World::new();
+    let node = world.start_node(0, 1, RULES).await;
+    sleep(SECOND * 52).await;
+    let group_count = node.local_group_views().len();
+
+    *world.next_query_delay.lock() = Some(SECOND * 30);
+    sleep(SECOND * 9).await;
+    assert!(world.next_query_delay.lock().is_none(), "an evaluation is running");
+
+    let changed_rules = RULES.replace("x > 0", "x > 1");
+    let mut reload = std::pin::pin!(world.reload_rules(&node, &changed_rules));
+    assert!(tokio::time::timeout(SECOND / 2, &mut reload).await.is_err(), "the reload waits");
+    assert_eq!(node.local_group_views().len(), group_count);
+    reload.await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn reload_just_after_a_start_still_resolves_alerts() {
     let world = World::new();
     let node = world.start_node(0, 1, RULES).await;
