@@ -15,8 +15,8 @@ use tests::random_query::{QueryGenerator, Random, TIME_RANGE_MS, random_series};
 
 /// Whether two values are equal up to rounding. NaNs are equal to each other.
 fn is_close(a: f64, b: f64) -> bool {
-    if (a.is_nan() && b.is_nan()) || a == b {
-        return true;
+    if !a.is_finite() || !b.is_finite() {
+        return a == b || a.is_nan() && b.is_nan();
     }
     (a - b).abs() <= 1e-9 * a.abs().max(b.abs()).max(1e-3)
 }

@@ -151,7 +151,10 @@ fn run_query(client: &mut Client, path: &str, form: &str) -> Result<QueryRespons
 
 /// Whether two values are equal, up to the rounding error of a different summation order.
 fn is_close(a: f64, b: f64) -> bool {
-    a == b || a.is_nan() && b.is_nan() || (a - b).abs() <= 1e-9 * a.abs().max(b.abs()).max(1e-3)
+    if !a.is_finite() || !b.is_finite() {
+        return a == b || a.is_nan() && b.is_nan();
+    }
+    (a - b).abs() <= 1e-9 * a.abs().max(b.abs()).max(1e-3)
 }
 
 /// Returns the known reason, if any, why Prometheus 3.14 differs from 3.16 or from Isobar for
