@@ -163,6 +163,10 @@ fn relabel_alertmanagers(config: &AlertmanagerSet, groups: &[TargetGroup]) -> (V
             }
         }
     }
+
+    // An Alertmanager that is discovered twice gets one sender.
+    let mut seen = std::collections::BTreeSet::new();
+    kept.retain(|url| seen.insert(url.clone()));
     (kept, dropped)
 }
 
@@ -541,7 +545,8 @@ mod tests {
             labels: labels.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect(),
             source: "0".into(),
         };
-        let groups = [group(&["a:9093", "old:9093", "bad/path"], &[]), group(&["b:9093"], &[("dc", "eu")])];
+        let groups =
+            [group(&["a:9093", "old:9093", "bad/path", "a:9093"], &[]), group(&["b:9093"], &[("dc", "eu")])];
 
         let (kept, dropped) = relabel_alertmanagers(&config, &groups);
         assert_eq!(kept, ["https://a:9093/x/api/v2/alerts", "https://b:9093/eu/api/v2/alerts"]);

@@ -37,7 +37,12 @@ fn is_close(a: &Value, b: &Value) -> bool {
         (Value::Object(a), Value::Object(b)) => {
             a.keys().eq(b.keys()) && a.iter().all(|(key, a)| is_close(a, &b[key]))
         }
-        _ => a == b || number(a).zip(number(b)).is_some_and(|(a, b)| a.is_finite() && (a - b).abs() <= 1e-12 * a.abs()),
+        _ => {
+            a == b
+                || number(a)
+                    .zip(number(b))
+                    .is_some_and(|(a, b)| a.is_finite() && (a - b).abs() <= 1e-12 * a.abs())
+        }
     }
 }
 
