@@ -3,7 +3,8 @@
 //! Path of an alert: `alert` → `state` (grouped by `route`; muted by `silence`, `interval` and
 //! inhibition; deduplicated by the notification log) → `notify` (builds requests from `templates`
 //! and `template_data`) → `deliver` (sends and retries), driven by `dispatch` behind `manager`.
-//! `config` reads alertmanager.yml.
+//! `config` reads alertmanager.yml. `inbox` queues the alerts of a node's rules for the holder of
+//! the alerting lease, which it reaches through a [`LeaseHolderClient`].
 //!
 //! State, routing and messages are functions of their arguments, including time. Not here: PromQL,
 //! series, HTTP clients (see [`Transport`]) and servers.
@@ -32,6 +33,7 @@ mod deliver;
 mod dispatch;
 mod dropped;
 mod encoding;
+mod inbox;
 mod interval;
 mod manager;
 mod matcher;
@@ -60,6 +62,7 @@ pub use config::{Config, ConfigError, Extras, HttpConfigYaml, InhibitRule, Integ
 pub use date_time::parse_date_time;
 pub use deliver::{Transport, TransportFailure};
 pub use dropped::DropReason;
+pub use inbox::{Inbox, LeaseHolderClient};
 pub use interval::Interval;
 pub use manager::RegionSilencesResponse;
 pub use manager::{Alerting, AlertingDependencies, GlobalAlerts, IntakeReport, PeerResponse, random_uuid};

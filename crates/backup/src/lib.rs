@@ -7,17 +7,22 @@
 //! Reading order: `manifest` (the layout), `store`, `repository`, `catalog`, `marker`, `upload`,
 //! `verify`, `prune`, `download`, `s3`.
 //!
+//! `destination` defines where backups are stored, and `schedule` makes them at an interval. The
+//! `config` crate parses the configuration into their types.
+//!
 //! Each backup and restore keeps a marker in the repository, and pruning spares the objects that
 //! they need. A marker expires only after two separate periods without renewal, so that a single
 //! clock jump cannot expire it.
 
 mod catalog;
+mod destination;
 mod download;
 mod manifest;
 mod marker;
 mod prune;
 mod repository;
 mod s3;
+mod schedule;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -26,8 +31,10 @@ mod verify;
 
 use std::fmt;
 
+pub use destination::{ChecksumAlgorithm, Destination, Encryption, S3Config};
 pub use download::{RestoreOptions, restore};
 pub use repository::Repository;
+pub use schedule::{BackupSchedule, BackupScheduler, LoadDestination};
 pub use upload::{CompleteBackup, back_up};
 
 /// The maximum number of concurrent requests to the object storage.

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use config::backup::Destination;
 use model::Failure;
 
 use crate::catalog::Catalog;
+use crate::destination::Destination;
 use crate::manifest::{Manifest, ManifestError, VERSION, is_generated_name, manifest_key};
 use crate::s3::S3Store;
 use crate::store::{DirectoryStore, ObjectInfo, Store};

@@ -11,12 +11,12 @@ mod tests;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use config::backup::{ChecksumAlgorithm, S3Config};
 use http::{HeaderMap, Method};
 use http_client::api::percent_encode;
 use http_client::xml;
 use serde_json::Value;
 
+use crate::destination::{ChecksumAlgorithm, S3Config};
 use crate::store::{ObjectInfo, Store};
 use client::{S3Client, S3Request};
 

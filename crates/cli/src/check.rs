@@ -316,8 +316,8 @@ fn check_referenced_files(
 
     let mut rule_files = Vec::new();
     for (pattern, _) in loaded.rule_patterns() {
-        match discovery::glob::glob(pattern) {
-            Ok(paths) if paths.is_empty() && !discovery::glob::has_meta(pattern) => {
+        match golang::glob::glob(pattern) {
+            Ok(paths) if paths.is_empty() && !golang::glob::has_meta(pattern) => {
                 report_missing(
                     report,
                     pattern.as_ref(),

@@ -221,7 +221,7 @@ fn run_test_file(file: &Path, test_options: TestOptions<'_>, engine: &LocalEngin
         local.chain(tests.global_rule_files.iter().map(|pattern| (pattern, ruler::RuleScope::Global)))
     {
         let pattern = file.parent().unwrap_or(Path::new("")).join(pattern);
-        let found = match discovery::glob::glob(&pattern.to_string_lossy()) {
+        let found = match golang::glob::glob(&pattern.to_string_lossy()) {
             Ok(found) => found,
             Err(error) => return failed(vec![format!("{}: {error}", pattern.display())]),
         };

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use backup::BackupSchedule;
 use model::seam::HaConfig;
 use model::time::format_duration;
 use model::{LimitTable, Matcher, TenantId};
+use operator::OperatorConfig;
 use query::RegionConfig;
 
-use crate::backup::BackupSchedule;
-use crate::operator::OperatorConfig;
 use crate::section::Section;
 
 /// The validated `isobar:` block. Absent keys are `None` or empty, in which case the flag or the

@@ -6,7 +6,8 @@
 //! errors; known keys that have no effect are listed as inactive.
 //!
 //! [`flags`] defines the flags of a node, and [`alertmanager`] loads `alertmanager.yml`. This crate
-//! does not apply a configuration.
+//! does not apply a configuration. [`backup`] loads backup destinations, and `operator` adds the
+//! jobs, rules and routes of Prometheus Operator objects to a loaded configuration.
 
 mod aggregation;
 mod alerting;
@@ -49,7 +50,6 @@ use scrape::JobConfig;
 pub use engine::{FileRetention, Storage};
 pub use federation::check_frontend_config;
 pub use isobar::{Isobar, RetentionRule};
-pub use operator::OperatorConfig;
 pub use remote_write::RemoteWrite;
 use ruler::notifier::AlertingSection;
 pub use scrape_job::Global;
@@ -514,7 +514,7 @@ fn check_file_sd_targets(
     problems: &mut Vec<String>,
     warnings: &mut Vec<String>,
 ) {
-    match discovery::glob::glob(pattern) {
+    match golang::glob::glob(pattern) {
         Err(error) => problems.push(format!("checking SD file {pattern:?}: {error}")),
         Ok(paths) if paths.is_empty() => {
             let job = &job.job_name;

@@ -1,26 +1,12 @@
 //! `isobar.prometheus_operator`: which objects of the Prometheus Operator belong to the configuration.
 
 use discovery::kubernetes::Access;
+use operator::{ConvertedObject, OperatorConfig};
+use promql::ParseOptions;
 
-use crate::http;
 use crate::sd_configs::kubernetes::{check_label_selector, read_api_access};
 use crate::section::Section;
-
-/// Where to find Prometheus Operator objects, and which of them to select.
-#[derive(Clone, Debug, PartialEq)]
-pub struct OperatorConfig {
-    /// How the API server is reached.
-    pub access: Access,
-    /// The namespaces to select objects from; empty = all.
-    pub namespaces: Vec<String>,
-    /// A Kubernetes label selector for the objects; empty = all.
-    pub selector: String,
-    /// Whether objects may refer to files on the node that reads them.
-    pub allow_files: bool,
-    /// The namespace and name of the Service through which ServiceMonitors select the kubelets. It
-    /// need not exist.
-    pub kubelet_service: Option<(String, String)>,
-}
+use crate::{Env, LoadedConfig, http};
 
 /// Splits `NAMESPACE/NAME`.
 pub(crate) fn parse_namespaced_name(text: &str) -> Result<(String, String), String> {
@@ -56,4 +42,37 @@ pub(crate) fn read_operator_config(block: &mut Section<'_>) -> Option<OperatorCo
     let out = section.finish();
     block.put_effective("prometheus_operator", out);
     Some(OperatorConfig { access: access?, namespaces, selector, allow_files, kubelet_service })
+}
+
+impl LoadedConfig {
+    /// Adds the configuration that an object was converted to, or nothing if it is invalid. `title`
+    /// names the object in messages. The object's scrape jobs reach the API server with `access`.
+    pub fn add_operator_object(
+        &mut self,
+        title: &str,
+        converted: ConvertedObject,
+        access: &Access,
+        options: &ParseOptions,
+        env: Env<'_>,
+    ) -> Result<(), String> {
+        match converted {
+            ConvertedObject::Jobs(text) => self.add_jobs(title, &text, access, env),
+            ConvertedObject::Rules(text) => {
+                ruler::parse(&text, false, options).map_err(|errors| errors.join("; "))?;
+                self.rule_texts.push((title.to_owned(), text));
+                Ok(())
+            }
+            ConvertedObject::Slos(text) => self.add_slos(title, &text, options),
+            ConvertedObject::Alerting(text) => {
+                let file = self.isobar.alertmanager_file.as_deref();
+                crate::alertmanager::load_config_from_sources(
+                    &self.sources,
+                    file,
+                    std::slice::from_ref(&text),
+                )?;
+                self.alerting_parts.push(text);
+                Ok(())
+            }
+        }
+    }
 }

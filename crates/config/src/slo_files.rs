@@ -86,7 +86,7 @@ impl LoadedConfig {
                 .cached_glob(pattern)
                 .map_err(|error| format!("error retrieving SLO files for {pattern}: {error}"))?;
             if paths.is_empty() {
-                if !discovery::glob::has_meta(pattern) {
+                if !golang::glob::has_meta(pattern) {
                     return Err(format!("the SLO file {pattern} does not exist"));
                 }
                 loaded.warnings.push(format!("no SLO file matches {pattern}"));

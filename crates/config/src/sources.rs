@@ -54,7 +54,7 @@ impl ConfigSources {
         if let Some(paths) = self.0.lock().patterns.get(pattern) {
             return Ok(paths.clone());
         }
-        let paths = discovery::glob::glob(pattern)?;
+        let paths = golang::glob::glob(pattern)?;
         self.0.lock().patterns.insert(pattern.to_owned(), paths.clone());
         Ok(paths)
     }

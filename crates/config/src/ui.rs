@@ -29,7 +29,7 @@ impl UiConfig {
     pub fn read_dashboard_files(&self) -> Vec<DashboardFile> {
         let mut texts = std::collections::BTreeMap::new();
         for pattern in &self.dashboards {
-            match discovery::glob::glob(pattern) {
+            match golang::glob::glob(pattern) {
                 Ok(paths) if !paths.is_empty() => texts.extend(
                     paths.iter().map(|path| (path.display().to_string(), crate::read_text_file(path))),
                 ),

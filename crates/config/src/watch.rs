@@ -79,7 +79,7 @@ pub fn fingerprint(path: &Path) -> Result<u64, String> {
     }
 
     for pattern in patterns {
-        for file in discovery::glob::glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())? {
+        for file in golang::glob::glob(&pattern.to_string_lossy()).map_err(|e| e.to_string())? {
             let content = std::fs::read(&file).map_err(|e| format!("{}: {e}", file.display()))?;
             for part in [file.as_os_str().as_encoded_bytes(), &content] {
                 hasher.write_usize(part.len());

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use golang::glob::glob;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::Sender;
 use crate::config::TargetGroup;
-use crate::glob::glob;
 use crate::groups::{read_groups, with_origin};
 
 /// How often the modification times of the files are checked.

@@ -13,7 +13,6 @@ pub mod dns;
 pub mod docker;
 mod file;
 pub mod gce;
-pub mod glob;
 mod groups;
 pub mod hosting;
 mod http;

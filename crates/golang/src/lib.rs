@@ -1,12 +1,15 @@
 //! Go-compatible handling of user input for Prometheus and Alertmanager: templates (`text/template`
-//! and `html/template`), `fmt` verbs, time layouts, and YAML with the position of every value.
+//! and `html/template`), `fmt` verbs, time layouts, file patterns, and YAML with the position of
+//! every value.
 //!
 //! Every template terminates: steps, output, depth and the size of values are bounded ([`Limits`]).
 //!
 //! This crate does not choose the functions and values that a template gets (see `ruler` and
-//! `alert`). It uses no clock, no network, and no files other than time zones.
+//! `alert`). It uses no clock and no network, and reads no files other than time zones. [`glob`]
+//! lists directories.
 
 mod decode;
+pub mod glob;
 pub mod humanize;
 mod json;
 mod print;

@@ -5,8 +5,8 @@
 //! is text. The behaviour follows the operator's `pkg/prometheus/promcfg.go` and
 //! `pkg/alertmanager/amcfg.go`.
 //!
-//! Watching the objects, reading secrets and validating the resulting configuration are left to the
-//! caller.
+//! `watcher` watches the objects, reads their secrets, and reports rejected objects as Kubernetes
+//! events. Validating the resulting configuration is left to the caller.
 
 mod alerting;
 mod convert;
@@ -16,11 +16,13 @@ mod relabel;
 mod secrets;
 #[cfg(test)]
 mod tests;
+mod watcher;
 
 use serde_json::{Value, json};
 
 use convert::Converter;
 pub use secrets::{SecretKind, SecretRef, Secrets};
+pub use watcher::{Operator, OperatorConfig, SCRAPE_KINDS};
 
 /// The supported kinds of objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

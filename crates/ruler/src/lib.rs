@@ -18,6 +18,9 @@
 //! evaluation is caught up only if some node saw ingestion available at that time
 //! (`server/src/role/availability.rs`).
 //!
+//! [`identity`] determines which rule files are the same file on all nodes. [`quorum_alert`] defines
+//! the alert that is sent while the cluster has no quorum and so evaluates no rules.
+//!
 //! # Global rules
 //!
 //! Global groups query all regions and mark their output (`scope.rs`), which queries then merge
@@ -46,11 +49,13 @@ mod evaluation;
 mod file;
 mod global;
 mod group;
+pub mod identity;
 mod keep_firing;
 mod manager;
 mod metrics;
 pub mod notifier;
 mod output;
+pub mod quorum_alert;
 mod resend;
 mod restore;
 mod resume;

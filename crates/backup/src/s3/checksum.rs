@@ -1,7 +1,8 @@
 //! The checksums that `AWS_CHECKSUM_ALGORITHM` adds to uploads.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use config::backup::ChecksumAlgorithm;
+
+use crate::destination::ChecksumAlgorithm;
 
 /// The CRC-64/NVME polynomial in reversed bit order.
 const CRC64_NVME_POLYNOMIAL: u64 = 0x9a6c_9329_ac4b_c9b5;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use config::backup::S3Config;
 use http::{HeaderMap, Method};
 use http_client::api::{ApiError, scalar_text};
 use http_client::auth::aws::{S3Service, S3Signer};
@@ -15,6 +14,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 
 use super::{endpoint, headers};
+use crate::destination::S3Config;
 
 /// The timeout of each attempt, long enough for four concurrent parts at 2 Mbit/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);

@@ -1,9 +1,10 @@
 //! The request headers for `put_user_metadata`, `sse_config` and the `AWS_*` variables.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use config::backup::{Encryption, S3Config};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use md5::{Digest as _, Md5};
+
+use crate::destination::{Encryption, S3Config};
 
 const SSE: &str = "x-amz-server-side-encryption";
 const CUSTOMER_KEY_BYTES: usize = 32;

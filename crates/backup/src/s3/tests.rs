@@ -3,26 +3,28 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use config::backup::Destination;
+use http_client::Secret;
 use http_client::test_server::{Server, TestResponse, text_response};
 
 use super::*;
+use crate::destination::{Destination, Encryption};
 
-const KEYS: &str = "access_key: key, secret_key: secret";
+/// Returns a configuration with static access keys.
+fn config_with_keys() -> S3Config {
+    let mut config = S3Config::default();
+    config.account.keys = Some((Secret::new("key"), Secret::new("secret")));
+    config
+}
 
-fn open_store(server: &Server, settings: &str, variables: &[(&str, &str)]) -> S3Store {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let yaml = format!(
-        "{{type: S3, config: {{bucket: b, endpoint: '{}', insecure: true, {settings}}}}}",
-        server.host()
-    );
-    std::fs::write(&file, yaml).unwrap();
+fn open_store(server: &Server, settings: S3Config, variables: &[(&str, &str)]) -> S3Store {
+    let config = S3Config { bucket: "b".into(), endpoint: Some(server.host()), insecure: true, ..settings };
+    let configured = Destination::S3(Box::new(config));
 
     let environment = |name: &str| match name {
         "AWS_EC2_METADATA_DISABLED" => Some("true".to_owned()),
         _ => variables.iter().find(|(variable, _)| *variable == name).map(|(_, value)| (*value).to_owned()),
     };
-    match Destination::with_environment(None, Some(file.path()), &environment).unwrap().0 {
+    match Destination::resolve(None, Some(configured), &environment).unwrap() {
         Destination::S3(config) => S3Store::open(&config).unwrap(),
         other => panic!("{other}"),
     }
@@ -37,13 +39,19 @@ fn error_response(status: u16, fields: &str) -> TestResponse {
 #[tokio::test]
 async fn uploads_have_the_configured_headers() {
     let server = Server::start(|_| text_response("")).await;
-    let settings = "access_key: $(KEY), secret_key: s, session_token: t, put_user_metadata: {X-Amz-Acl: private, Team: db}, \
-                    sse_config: {type: SSE-KMS, kms_key_id: k, kms_encryption_context: {a: b}}";
-    open_store(&server, settings, &[("KEY", "expanded")]).put("a b", "abc".into()).await.unwrap();
+    let settings = S3Config {
+        session_token: Some(Secret::new("t")),
+        put_user_metadata: [("X-Amz-Acl".into(), "private".into()), ("Team".into(), "db".into())].into(),
+        encryption: Some(Encryption::Kms),
+        kms_key_id: Some("k".into()),
+        kms_context: [("a".into(), "b".into())].into(),
+        ..config_with_keys()
+    };
+    open_store(&server, settings, &[]).put("a b", "abc".into()).await.unwrap();
 
     let request = server.take_requests().remove(0);
     assert_eq!(request.uri, "/b/a%20b");
-    assert!(request.header("authorization").contains("Credential=expanded/"));
+    assert!(request.header("authorization").contains("Credential=key/"));
     for (name, value) in [
         ("content-md5", "kAFQmDzST7DWlj99KOF/cg=="),
         ("x-amz-acl", "private"),
@@ -67,10 +75,10 @@ async fn credentials_come_from_the_profile_and_the_endpoint_from_the_config_file
         ("AWS_ENDPOINT_URL_S3", &other.url("")),
     ];
 
-    open_store(&server, "", &variables).delete("a").await.unwrap();
+    open_store(&server, S3Config::default(), &variables).delete("a").await.unwrap();
     assert!(server.take_requests()[0].header("authorization").contains("Credential=PROFILE/"));
 
-    let failure = open_store(&server, "", &variables[..1]).delete("a").await.unwrap_err();
+    let failure = open_store(&server, S3Config::default(), &variables[..1]).delete("a").await.unwrap_err();
     assert!(failure.contains("profile \"metrics\""), "{failure}");
     assert!(server.take_requests().is_empty() && other.take_requests().is_empty());
 }
@@ -87,7 +95,7 @@ async fn the_region_is_discovered_once() {
         })
         .await;
 
-        let store = open_store(&server, KEYS, &[]);
+        let store = open_store(&server, config_with_keys(), &[]);
         store.delete("a").await.unwrap();
         store.delete("b").await.unwrap();
         assert_eq!(server.take_requests().len(), requests);
@@ -108,7 +116,8 @@ async fn a_listing_is_complete_or_fails() {
     .await;
 
     for version in ["v1", "v2"] {
-        let store = open_store(&server, &format!("{KEYS}, list_objects_version: {version}"), &[]);
+        let settings = S3Config { list_objects_v1: version == "v1", ..config_with_keys() };
+        let store = open_store(&server, settings, &[]);
         assert_eq!(store.list("d").await.unwrap().into_keys().collect::<Vec<_>>(), ["d/1", "d/2"]);
         assert!(store.list("endless").await.unwrap_err().contains("truncated"));
         assert_eq!(server.take_requests()[0].uri.contains("list-type=2"), version == "v2");
@@ -125,7 +134,8 @@ async fn retries_follow_max_retries() {
         })
         .await;
 
-        let result = open_store(&server, &format!("{KEYS}, max_retries: {max_retries}"), &[]).get("a").await;
+        let settings = S3Config { max_retries: Some(max_retries), ..config_with_keys() };
+        let result = open_store(&server, settings, &[]).get("a").await;
         assert_eq!(result == Ok(None), succeeds, "{result:?}");
     }
 }
@@ -138,32 +148,49 @@ async fn legacy_environment_variables_are_honored() {
     const KMS: [(&str, &str); 2] = [("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms"), ("AWS_SSE_KMS_KEY_ID", "env")];
     type Pairs<'a> = &'a [(&'a str, &'a str)];
 
-    let cases: &[(&str, Pairs<'_>, Pairs<'_>)] = &[
-        ("", &KMS, &[(SSE, "aws:kms"), (KMS_KEY, "env")]),
-        ("sse_config: {type: SSE-KMS}", &KMS[1..], &[(SSE, "aws:kms"), (KMS_KEY, "env")]),
-        ("sse_config: {kms_key_id: file}", &KMS, &[(SSE, "aws:kms"), (KMS_KEY, "file")]),
-        ("sse_config: {type: SSE-S3}", &KMS, &[(SSE, "AES256"), (KMS_KEY, "")]),
-        (KEYS, &KMS, &[(SSE, "")]),
-        ("", &[("AWS_SERVER_SIDE_ENCRYPTION", "AES256")], &[(SSE, "AES256")]),
+    let unset = S3Config::default;
+    let cases: &[(S3Config, Pairs<'_>, Pairs<'_>)] = &[
+        (unset(), &KMS, &[(SSE, "aws:kms"), (KMS_KEY, "env")]),
         (
-            "",
+            S3Config { encryption: Some(Encryption::Kms), ..unset() },
+            &KMS[1..],
+            &[(SSE, "aws:kms"), (KMS_KEY, "env")],
+        ),
+        (
+            S3Config { kms_key_id: Some("file".into()), ..unset() },
+            &KMS,
+            &[(SSE, "aws:kms"), (KMS_KEY, "file")],
+        ),
+        (S3Config { encryption: Some(Encryption::S3), ..unset() }, &KMS, &[(SSE, "AES256"), (KMS_KEY, "")]),
+        (config_with_keys(), &KMS, &[(SSE, "")]),
+        (unset(), &[("AWS_SERVER_SIDE_ENCRYPTION", "AES256")], &[(SSE, "AES256")]),
+        (
+            unset(),
             &[("AWS_SERVER_SIDE_ENCRYPTION", "aws:kms:dsse"), ("AWS_SSE_BUCKET_KEY_ENABLED", "no")],
             &[(SSE, "aws:kms:dsse"), ("x-amz-server-side-encryption-bucket-key-enabled", "false")],
         ),
         (
-            "",
+            unset(),
             &[("AWS_SERVER_SIDE_ENCRYPTION", "sse-c"), ("AWS_SSE_CUSTOMER_KEY_BASE64", CUSTOMER_KEY)],
             &[("x-amz-server-side-encryption-customer-key", CUSTOMER_KEY)],
         ),
-        ("", &[("AWS_REQUEST_PAYER", "requester")], &[("x-amz-request-payer", "requester")]),
-        ("", &[("AWS_TOKEN", "env")], &[("x-amz-security-token", "env")]),
-        ("session_token: file", &[("AWS_TOKEN", "env")], &[("x-amz-security-token", "file")]),
-        ("", &[("AWS_SKIP_SIGNATURE", "1")], &[("authorization", "")]),
-        ("", &[("AWS_UNSIGNED_PAYLOAD", "true")], &[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]),
-        ("", &[("AWS_DEFAULT_CONTENT_TYPE", "a/b")], &[("content-type", "a/b")]),
-        ("", &[("AWS_CHECKSUM_ALGORITHM", "CRC64NVME")], &[("x-amz-checksum-crc64nvme", "rosUhgp5mIg=")]),
+        (unset(), &[("AWS_REQUEST_PAYER", "requester")], &[("x-amz-request-payer", "requester")]),
+        (unset(), &[("AWS_TOKEN", "env")], &[("x-amz-security-token", "env")]),
         (
-            "",
+            S3Config { session_token: Some(Secret::new("file")), ..unset() },
+            &[("AWS_TOKEN", "env")],
+            &[("x-amz-security-token", "file")],
+        ),
+        (unset(), &[("AWS_SKIP_SIGNATURE", "1")], &[("authorization", "")]),
+        (unset(), &[("AWS_UNSIGNED_PAYLOAD", "true")], &[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]),
+        (unset(), &[("AWS_DEFAULT_CONTENT_TYPE", "a/b")], &[("content-type", "a/b")]),
+        (
+            unset(),
+            &[("AWS_CHECKSUM_ALGORITHM", "CRC64NVME")],
+            &[("x-amz-checksum-crc64nvme", "rosUhgp5mIg=")],
+        ),
+        (
+            unset(),
             &[("AWS_CHECKSUM_ALGORITHM", "sha256")],
             &[("x-amz-checksum-sha256", "FeKw08M4keuw8e9gnsQZQgwg4yDOlMZfvIwzEkSOsiU=")],
         ),
@@ -172,7 +199,7 @@ async fn legacy_environment_variables_are_honored() {
     let server = Server::start(|_| text_response("")).await;
     for (settings, variables, expected) in cases {
         let keys = [("AWS_ACCESS_KEY_ID", "key"), ("AWS_SECRET_ACCESS_KEY", "secret")];
-        let store = open_store(&server, settings, &[&keys[..], variables].concat());
+        let store = open_store(&server, settings.clone(), &[&keys[..], variables].concat());
         store.put("a", "123456789".into()).await.unwrap();
 
         let request = server.take_requests().remove(0);
@@ -185,6 +212,6 @@ async fn legacy_environment_variables_are_honored() {
 #[test]
 fn an_unknown_type_of_encryption_is_an_error() {
     let environment = |name: &str| (name == "AWS_SERVER_SIDE_ENCRYPTION").then(|| "kms".to_owned());
-    let error = Destination::with_environment(Some("s3://b"), None, &environment).unwrap_err();
+    let error = Destination::resolve(Some("s3://b"), None, &environment).unwrap_err();
     assert!(error.contains("AWS_SERVER_SIDE_ENCRYPTION must be"), "{error}");
 }

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use backup::{BackupProgress, Repository, RestoreOptions};
+use backup::{BackupProgress, Destination, Repository, RestoreOptions};
 use clap::{Args, Parser};
-use config::backup::Destination;
+use config::backup::load_destination;
 use model::Failure;
 use model::seam::{BackupSource as _, Clock as _, SystemClock};
 use promql::quote::escape_for_terminal;
@@ -196,7 +196,7 @@ fn run_with_location(
     };
 
     let (destination, ignored) =
-        match Destination::new(location.location.as_deref(), location.objstore_config.as_deref()) {
+        match load_destination(location.location.as_deref(), location.objstore_config.as_deref()) {
             Ok(found) => found,
             Err(error) => return fail(2, &error),
         };

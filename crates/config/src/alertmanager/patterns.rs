@@ -10,7 +10,7 @@ pub(super) fn check_glob_pattern(pattern: &str) -> Result<(), String> {
     let valid = &pattern[..error_offset];
     if valid.contains('*') {
         let reached = &valid[..valid.rfind(['*', '/']).map_or(0, |at| at + 1)];
-        if discovery::glob::glob(&format!("{reached}*")).is_ok_and(|paths| paths.is_empty()) {
+        if golang::glob::glob(&format!("{reached}*")).is_ok_and(|paths| paths.is_empty()) {
             return Ok(());
         }
     }

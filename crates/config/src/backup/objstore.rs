@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use backup::{Destination, Encryption, S3Config};
 use http_client::Secret;
 use http_client::auth::environment::EnvLookup;
 
-use super::{Destination, Encryption, S3Config};
 use crate::section::{Reader, Section, parse_yaml};
 use crate::{ConfigError, read_text_file};
 

@@ -8,12 +8,12 @@ use anyhow::{Context as _, Result};
 use config::LoadedConfig;
 use config::flags::ServeFlags;
 use model::seam::{Clock, SystemClock};
+use operator::Operator;
 use prometheus_client::registry::Registry;
 use query::Frontend;
 
 use super::no_store::NoStore;
 use super::node::{Signals, api_settings, query_config, scrape_external_url, self_scrape_metrics, url_path};
-use super::operator::{self, Operator};
 use super::remote_write::RemoteWriteRole;
 use super::standalone::{self, Components, Mode};
 use super::start;
@@ -22,6 +22,7 @@ struct Agent {
     scraper: Arc<scrape::Manager>,
     remote_write: RemoteWriteRole,
     operator: Operator,
+    parse_options: promql::ParseOptions,
 }
 
 impl Mode for Agent {
@@ -34,7 +35,7 @@ impl Mode for Agent {
         reload_web: impl FnOnce() -> Result<(), String> + Send,
     ) -> Result<(), String> {
         config::check_agent_config(loaded)?;
-        self.operator.merge_into(loaded);
+        start::merge_operator_objects(&self.operator, loaded, &self.parse_options);
         let endpoints = self.remote_write.prepare(&loaded.remote_write)?;
         reload_web()?;
         // Configure the endpoints before the scrapes that produce their samples.
@@ -89,8 +90,9 @@ pub(super) async fn run(mut flags: ServeFlags) -> Result<()> {
     let mut queries = query_config(&flags, enabled);
     queries.active_file = None;
     let frontend = Frontend::new(Arc::new(NoStore::Agent), queries, Arc::clone(&clock), &mut registry);
-    let operator = Operator::new(&operator::SCRAPE_KINDS, &scraper, frontend.config().parser, &mut registry);
-    let agent = Arc::new(Agent { scraper: Arc::clone(&scraper), remote_write, operator });
+    let operator = Operator::new(&operator::SCRAPE_KINDS, scraper.discovery_context().clone(), &mut registry);
+    let parse_options = frontend.config().parser;
+    let agent = Arc::new(Agent { scraper: Arc::clone(&scraper), remote_write, operator, parse_options });
 
     tracing::info!(retention = model::time::format_duration(flags.queue_age.0), "retention policy");
     let federation = Arc::new(query::Federation::new(Arc::new(NoStore::Agent)));

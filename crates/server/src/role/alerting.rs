@@ -3,7 +3,6 @@
 //! `crates/alert` decides on notifications; this module connects it to files and the HTTP client.
 
 mod cluster;
-mod inbox;
 mod regions;
 mod senders;
 mod state_store;
@@ -13,7 +12,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use alert::{Alert, AlertingDependencies, Config, NotificationTemplates};
+use alert::{Alert, AlertingDependencies, Config, Inbox, NotificationTemplates};
 use arc_swap::ArcSwapOption;
 use config::LoadedConfig;
 use config::flags::ServeFlags;
@@ -24,7 +23,6 @@ use replication::coordination::Coordinator;
 use tokio_util::sync::CancellationToken;
 
 use self::cluster::RemoteLeaseHolder;
-use self::inbox::Inbox;
 pub(super) use self::regions::GlobalGroups;
 use self::senders::{ClientsByConfig, Senders};
 use self::state_store::ReplicatedStateStore;
@@ -169,7 +167,7 @@ impl Alerting {
         }
 
         let clients = self.senders.prepare_clients(&config)?;
-        let digest = super::config_comparison::alertmanager_digest(loaded, &config.templates);
+        let digest = drift::alertmanager_digest(loaded, &config.templates);
         let external_labels = Labels::from_pairs(loaded.global.external_labels.iter()).unwrap_or_default();
         Ok(PreparedAlerting {
             config,

@@ -13,24 +13,26 @@ use anyhow::{Context as _, Result};
 use api::web::WebSource;
 use api::{Notifications, Readiness, ReadyState, RuntimeInfo, Settings};
 use arc_swap::ArcSwap;
+use backup::BackupScheduler;
 use cardinality::Limiter;
-use config::flags::{Millis, ServeFlags};
+use config::flags::{ClusterFlags, Millis, ServeFlags};
 use config::{LoadedConfig, features};
+use drift::ConfigComparison;
 use futures::future::OptionFuture;
 use ingest::Ingest;
 use model::regex::Regex;
 use model::seam::{Clock, ShardReader, ShardWriter, SystemClock};
 use model::{Labels, TenantId};
+use operator::Operator;
 use prometheus_client::registry::Registry;
 use query::Frontend;
 use replication::Replication;
 use replication::data_dir::MembershipState;
+use statefulset::{StatefulSet, StatefulSetOptions};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 use super::availability::Availability;
-use super::config_comparison::ConfigComparison;
-use super::operator::Operator;
 use super::process::ReloadState;
 use super::remote_write::RemoteWriteRole;
 use super::restore_guard::RestoreGuard;
@@ -38,10 +40,8 @@ use super::roles::Roles;
 use super::rules::{ClusterServices, Rules};
 use super::scraping::ScrapeCoordination;
 use super::start::{self, Startup};
-use super::statefulset::StatefulSet;
 
 mod api_state;
-mod backups;
 mod peer_lists;
 mod reload;
 pub(super) mod retention;
@@ -70,7 +70,7 @@ struct RunningNode {
     regions: query::Regions,
     operator: Operator,
     statefulset: Option<StatefulSet>,
-    backups: backups::BackupMetrics,
+    backups: BackupScheduler,
     replication: Arc<Replication>,
     restore_guard: Arc<RestoreGuard>,
     reload_state: Arc<ReloadState>,
@@ -118,7 +118,7 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         roles.store || flags.cluster.statefulset.is_none(),
         "--cluster.statefulset needs the role `store`"
     );
-    let statefulset = StatefulSet::open(&mut flags.cluster, &mut registry).await?;
+    let statefulset = open_statefulset(&mut flags.cluster, &mut registry).await?;
     let peering = super::peering::bind_peer_port(&flags).await?;
     let config = replication_config(&flags, roles, &loaded, &settings.default_tenant)?;
 
@@ -195,8 +195,16 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
 
     let (readiness, notifications): (Arc<Readiness>, Arc<Notifications>) = Default::default();
     let status_outputs = (Arc::clone(&readiness), Arc::clone(&notifications));
-    let config_comparison =
-        ConfigComparison::new(&replication, &flags, roles, &settings, status_outputs, &mut registry);
+    let compared_roles =
+        drift::Roles { store: roles.store, scrape: roles.scrape, rule: roles.rule, alert: roles.alert };
+    let config_comparison = ConfigComparison::new(
+        &replication,
+        &flags.external_url,
+        compared_roles,
+        &settings,
+        status_outputs,
+        &mut registry,
+    );
     let regions = build_regions(&replication, frontend.config(), &settings, &clock, &mut registry);
     let cluster = ClusterServices {
         federation: regions.reader(),
@@ -229,10 +237,16 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
         rules: Arc::clone(&rules),
         remote_write: Arc::clone(&remote_write),
         frontend: frontend.clone(),
-        operator: Operator::new(&::operator::Kind::ALL, &scraper, frontend.config().parser, &mut registry),
+        operator: Operator::new(&operator::Kind::ALL, scraper.discovery_context().clone(), &mut registry),
         regions,
         statefulset,
-        backups: backups::BackupMetrics::new(&mut registry),
+        backups: BackupScheduler::new(
+            Arc::clone(&replication),
+            roles.store,
+            config::backup::load_destination,
+            Arc::clone(&clock),
+            &mut registry,
+        ),
         replication: Arc::clone(&replication),
         restore_guard,
         reload_state: Arc::default(),
@@ -246,6 +260,26 @@ pub(super) async fn run(mut flags: ServeFlags, roles: Roles) -> Result<ExitReaso
     // This cannot fail: the cell is set only here.
     let _ = final_registry.set(Arc::clone(&parts.registry));
     Box::pin(serve(&node, parts, listeners, signals, horizon_known)).await
+}
+
+/// Returns the StatefulSet that `flags` name, if any. Its size replaces
+/// `--cluster.bootstrap-expect`, which `kubectl scale` does not update.
+async fn open_statefulset(flags: &mut ClusterFlags, registry: &mut Registry) -> Result<Option<StatefulSet>> {
+    let options = flags.statefulset.clone().map(|(namespace, name)| StatefulSetOptions {
+        namespace,
+        name,
+        pod: flags.node_name.clone().unwrap_or_default(),
+        kubeconfig: flags.kubeconfig.clone(),
+        bootstrap_expect: flags.bootstrap_expect,
+    });
+    let Some(set) = StatefulSet::open(options, registry).await? else { return Ok(None) };
+
+    flags.bootstrap_expect = set.bootstrap_expect();
+    if set.bootstraps_alone() {
+        // A node with a join list never bootstraps alone.
+        flags.join.clear();
+    }
+    Ok(Some(set))
 }
 
 /// Serves HTTP, becomes ready once the node has caught up, and shuts everything down when the node
@@ -292,6 +326,7 @@ async fn serve(
         anyhow::Ok(())
     };
 
+    let backup_schedule = || node.current.load().isobar.backup.clone();
     let resized =
         OptionFuture::from(node.statefulset.as_ref().map(|set| set.reconcile_periodically(replication)));
     let outcome = tokio::select! {
@@ -302,7 +337,7 @@ async fn serve(
             Ok(ExitReason::Restart)
         }
         reason = replication.wait_until_removed() => Err(anyhow::Error::msg(reason)),
-        failed = async { match started.await { Ok(()) => match tokio::join!(node.run_background_tasks(), Box::pin(node.run_backups())).0 {}, Err(error) => error } } => Err(failed),
+        failed = async { match started.await { Ok(()) => match tokio::join!(node.run_background_tasks(), Box::pin(node.backups.run_backups(backup_schedule))).0 {}, Err(error) => error } } => Err(failed),
     };
 
     readiness.set(ReadyState::Stopping);

@@ -4,19 +4,19 @@
 //! `crates/ruler` evaluates rules; this module connects it to queries, storage and peers (`coordination`).
 
 pub(super) mod coordination;
-mod identity;
+mod file_aliases;
 mod queries;
 mod quorum_alert;
 mod region_outages;
 mod stored;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use config::LoadedConfig;
 use config::flags::ServeFlags;
+use drift::ConfigSummary;
 use model::seam::{BoxFuture, Clock, SampleSink};
 use model::{Labels, TenantId};
 use parking_lot::Mutex;
@@ -24,17 +24,15 @@ use prometheus_client::registry::Registry;
 use promql::ParseOptions;
 use query::Frontend;
 use replication::coordination::Coordinator;
+use ruler::identity::{RuleFile, RuleFileAliases};
 use ruler::notifier::Alertmanagers;
 use ruler::{Defaults, Group, OutgoingAlert, RuleScope, Settings, TemplateEnvironment};
 use tokio::sync::watch;
 
 use self::coordination::RuleCoordination;
-use self::identity::{RuleFile, RuleFileAliases};
-pub(super) use self::quorum_alert::NAME as QUORUM_ALERT;
 use self::stored::StoredRuleGroups;
 use super::alerting::{self, Alerting, GlobalGroups, external_url};
 use super::availability::Availability;
-use super::config_comparison::config_digest;
 use super::restore_guard::RestoreGuard;
 use super::roles::Roles;
 
@@ -59,17 +57,6 @@ pub(super) struct ClusterServices {
     pub(super) suspended: watch::Receiver<bool>,
     /// Whether no running node evaluates the cluster's rules.
     pub(super) rules_unassigned: watch::Receiver<bool>,
-}
-
-/// A summary of the active rule and alerting configuration, which nodes compare.
-#[derive(Clone, Debug, Default)]
-pub(super) struct ConfigSummary {
-    /// Whether there are rule groups, in files or stored.
-    pub(super) has_groups: bool,
-    /// A digest of the groups in files, if there are any.
-    pub(super) rule_files: Option<String>,
-    /// A digest of the Alertmanager configuration, if there is one.
-    pub(super) alertmanager: Option<String>,
 }
 
 /// The rules of this node, and the destinations of their alerts.
@@ -135,11 +122,10 @@ impl RunningGroups {
         });
 
         {
-            let digests: BTreeSet<u128> = groups.iter().map(Group::content_digest).collect();
+            let rule_files = drift::rule_files_digest(&groups);
             let mut summary = self.summary.lock();
             summary.has_groups = !groups.is_empty() || !stored.is_empty();
-            summary.rule_files = (!groups.is_empty())
-                .then(|| format!("{} groups, {}", groups.len(), config_digest(&format!("{digests:?}"))));
+            summary.rule_files = rule_files;
         }
 
         if *self.suspended.borrow() {
@@ -166,7 +152,7 @@ impl RunningGroups {
         let mut aliases = RuleFileAliases::default();
 
         for _ in 0..tries {
-            match RuleFileAliases::record_files(&self.coordinator, &config.files).await {
+            match file_aliases::record_files(&self.coordinator, &config.files).await {
                 Ok(recorded) => (aliases, config.is_recorded) = recorded,
                 Err(error) => tracing::error!(%error, "failed to read the identities of rule files"),
             }
@@ -187,7 +173,7 @@ impl RunningGroups {
             && let Some(running) = running.upgrade()
         {
             let version =
-                Some((running.stored.version(), coordinator.get(identity::VERSION_KEY).ok().flatten()));
+                Some((running.stored.version(), coordinator.get(file_aliases::VERSION_KEY).ok().flatten()));
             if let Some(config) = &mut *running.config.lock().await
                 && (version != applied_version || !config.is_recorded)
             {

@@ -12,12 +12,12 @@ use config::LoadedConfig;
 use config::flags::ServeFlags;
 use futures::future::OptionFuture;
 use model::seam::{Clock, SampleSink};
+use operator::Operator;
 use prometheus_client::registry::Registry;
 use tokio_util::sync::CancellationToken;
 
 use super::no_store::NoStore;
 use super::node::{RELOAD_FAILED, STOPPING, Signals, external_labels, flag_values, process_info};
-use super::operator::Operator;
 use super::process::{ProcessMetrics, ReloadState};
 use super::start::{self, Startup, load_config};
 use super::{systemd, web};

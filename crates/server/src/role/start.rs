@@ -166,3 +166,18 @@ pub(super) fn read_permits(flags: &ServeFlags) -> api::ReadPermits {
         limit => limit.min(tokio::sync::Semaphore::MAX_PERMITS),
     })
 }
+
+/// Merges the Prometheus Operator objects that `operator` has read into `loaded`. An invalid object
+/// is skipped and logged.
+pub(super) fn merge_operator_objects(
+    operator: &operator::Operator,
+    loaded: &mut LoadedConfig,
+    options: &promql::ParseOptions,
+) {
+    #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
+    let env = |name: &str| std::env::var(name).ok();
+    let config = loaded.isobar.operator.clone();
+    operator.merge_objects(config.as_ref(), |title, converted, access| {
+        loaded.add_operator_object(title, converted, access, options, &env)
+    });
+}

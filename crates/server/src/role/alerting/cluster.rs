@@ -23,6 +23,12 @@ impl AlertingLeaseHolder for RemoteLeaseHolder {
     }
 }
 
+impl alert::LeaseHolderClient for RemoteLeaseHolder {
+    fn forward_alerts<'a>(&'a self, alerts: &'a [Alert]) -> BoxFuture<'a, Result<(), Failure>> {
+        Box::pin(forward_alerts(self, alerts))
+    }
+}
+
 /// Handles requests from other nodes while this node holds the alerting lease.
 struct ForwardedRequestResponder(ForwardedRequestHandler);
 
@@ -56,10 +62,7 @@ struct PostedAlert<'a> {
 
 /// Sends alerts to the holder of the alerting lease. Fails with [`model::Code::Invalid`] if the
 /// holder rejects the whole request.
-pub(super) async fn forward_alerts(
-    lease_holder: &RemoteLeaseHolder,
-    alerts: &[Alert],
-) -> Result<(), Failure> {
+async fn forward_alerts(lease_holder: &RemoteLeaseHolder, alerts: &[Alert]) -> Result<(), Failure> {
     let posted: Vec<PostedAlert<'_>> = alerts
         .iter()
         .map(|alert| PostedAlert {

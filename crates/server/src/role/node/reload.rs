@@ -57,7 +57,7 @@ impl RunningNode {
     async fn load_and_apply(&self, sources: impl FnOnce() -> ConfigSources) -> Result<(), String> {
         let _applying = self.apply_lock.lock().await;
         let mut loaded = load_config(&self.flags, &self.web, sources()).map_err(|e| e.to_string())?;
-        self.operator.merge_into(&mut loaded);
+        start::merge_operator_objects(&self.operator, &mut loaded, &self.frontend.config().parser);
         self.restore_guard.restrict_config(&mut loaded);
         if let Some(name) = self.replication.name_if_clustered() {
             for job in &mut loaded.scrape.jobs {
@@ -111,13 +111,18 @@ impl RunningNode {
         self.limiter.set_limits(&loaded.isobar.limits);
         self.frontend.set_limits(&loaded.isobar.limits);
         self.operator.set_config(loaded.isobar.operator.as_ref());
-        self.config_comparison.update(&loaded, &self.rules);
+        self.update_compared_settings(&loaded);
 
         self.current.store(Arc::new(loaded));
         if self.roles.store && self.flags.config_path().is_some() {
             self.save_last_good().await;
         }
         Ok(())
+    }
+
+    /// Updates the settings that this node compares with those of the other nodes.
+    fn update_compared_settings(&self, loaded: &LoadedConfig) {
+        self.config_comparison.update(loaded, self.rules.summary(), &self.rules.tenant);
     }
 
     async fn save_last_good(&self) {
@@ -179,7 +184,7 @@ impl RunningNode {
             never = self.operator.watch_and_report(|| self.reload_operator_objects()) => never,
             never = self.watch_suspension() => never,
             never = self.statistics.save_periodically() => never,
-            never = self.config_comparison.publish_and_compare_periodically(|| self.config_comparison.update(&self.current.load(), &self.rules)) => never,
+            never = self.config_comparison.publish_and_compare_periodically(|| self.update_compared_settings(&self.current.load())) => never,
         }
     }
 }

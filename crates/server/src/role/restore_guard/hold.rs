@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 
 use model::{Labels, TenantId};
+use ruler::quorum_alert::NAME as QUORUM_ALERT;
 use ruler::{Group, RecordedWindows, RuleKind};
-
-use crate::role::rules::QUORUM_ALERT;
 
 /// The number of scrape intervals after a tenant's first sample until all its series have the two
 /// samples that a rate needs.

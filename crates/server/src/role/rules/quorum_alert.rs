@@ -8,64 +8,25 @@ use std::time::Duration;
 use alert::{Alert, Expiry};
 use arc_swap::ArcSwap;
 use config::LoadedConfig;
+use model::TenantId;
 use model::seam::Clock;
-use model::{Labels, TenantId};
 use replication::coordination::{Coordinator, Quorum};
 use ruler::OutgoingAlert;
 use ruler::notifier::Alertmanagers;
+use ruler::quorum_alert::{
+    ALERT_VALIDITY_MS, CHECK_INTERVAL, NAME, OutageDetector, QuorumLoss, quorum_lost_alert,
+};
 use tokio::sync::watch;
 
 use super::Rules;
 use crate::role::alerting::Alerting;
 
-pub(in crate::role) const NAME: &str = "IsobarQuorumLost";
-/// The interval between two checks. Periods are counted in checks instead of elapsed time, because
-/// a process that was frozen first has to hear from its peers.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of checks without a quorum after which the node falls back to its own replica.
 const FALLBACK_AFTER_CHECKS: u32 = 4;
-/// The number of checks without a quorum after which the alert fires. This is longer than an
-/// election.
-const FIRE_AFTER_CHECKS: u32 = 20;
-/// Replaces [`FIRE_AFTER_CHECKS`] in a process that has never seen a quorum, because the nodes of a
-/// cluster do not all start at once.
-const STARTUP_FIRE_AFTER_CHECKS: u32 = 120;
-/// The number of consecutive checks with a quorum that end an outage.
-const RECOVER_AFTER_CHECKS: u32 = 6;
 /// The number of checks between two resends of alerts.
 const RESEND_AFTER_CHECKS: u32 = 120;
-/// How long a sent alert stays valid, in ms.
-const ALERT_VALIDITY_MS: i64 = 240_000;
 /// How long startup may take before the configuration is applied just for the quorum alert.
 const SLOW_START: Duration = Duration::from_secs(10);
-
-/// Distinguishes outages from elections and startups.
-#[derive(Default)]
-struct OutageDetector {
-    had_quorum: bool,
-    /// The number of checks without a quorum in the current outage; 0 outside an outage.
-    lost_checks: u32,
-    healthy_checks: u32,
-}
-
-impl OutageDetector {
-    fn record_check(&mut self, has_quorum: bool) {
-        self.healthy_checks = if has_quorum { self.healthy_checks.saturating_add(1) } else { 0 };
-        self.lost_checks = if self.healthy_checks >= RECOVER_AFTER_CHECKS {
-            0
-        } else {
-            self.lost_checks.saturating_add(u32::from(!has_quorum))
-        };
-        if has_quorum && !std::mem::replace(&mut self.had_quorum, true) {
-            self.lost_checks = 0;
-        }
-    }
-
-    fn should_fire(&self) -> bool {
-        self.healthy_checks == 0
-            && self.lost_checks >= if self.had_quorum { FIRE_AFTER_CHECKS } else { STARTUP_FIRE_AFTER_CHECKS }
-    }
-}
 
 struct QuorumWatcher {
     alerting: Alerting,
@@ -158,7 +119,7 @@ impl QuorumWatcher {
             }
 
             let now = self.clock.now_ms();
-            if detector.lost_checks == 0 {
+            if detector.lost_checks() == 0 {
                 (next_hold, next_resend) = (FALLBACK_AFTER_CHECKS, 0);
                 if let Some(alert) = firing.take() {
                     tracing::info!("quorum restored: {NAME} is resolved");
@@ -171,24 +132,24 @@ impl QuorumWatcher {
             let needs_replica =
                 !quorum.has_meta_quorum && !built_in.holds_lease() && !built_in.shows_replica();
             if needs_replica
-                && detector.lost_checks >= FALLBACK_AFTER_CHECKS
+                && detector.lost_checks() >= FALLBACK_AFTER_CHECKS
                 && let Err(error) = self.alerting.serve_from_local_replica().await
-                && detector.lost_checks >= next_hold
+                && detector.lost_checks() >= next_hold
             {
                 tracing::error!(%error, "failed to read the alerts in this node's replica");
             }
 
-            if detector.lost_checks >= next_hold {
-                next_hold = detector.lost_checks + RESEND_AFTER_CHECKS;
+            if detector.lost_checks() >= next_hold {
+                next_hold = detector.lost_checks() + RESEND_AFTER_CHECKS;
                 self.resend_firing_alerts(now).await;
             }
 
             if detector.should_fire()
-                && detector.lost_checks >= next_resend
+                && detector.lost_checks() >= next_resend
                 && (firing.is_some() || self.should_send_alert(&quorum))
             {
-                next_resend = detector.lost_checks + RESEND_AFTER_CHECKS;
-                let fresh = quorum_lost_alert(&quorum, &labels, now);
+                next_resend = detector.lost_checks() + RESEND_AFTER_CHECKS;
+                let fresh = quorum_lost_alert(describe_quorum_loss(&quorum), &labels, now);
                 if firing.is_none() {
                     tracing::error!(summary = fresh.annotations.get("summary"), "{NAME} fires");
                 }
@@ -255,55 +216,11 @@ impl QuorumWatcher {
     }
 }
 
-fn quorum_lost_alert(quorum: &Quorum, external_labels: &Labels, now: i64) -> OutgoingAlert {
-    let problem = match (quorum.has_meta_quorum, quorum.lost_shards.len()) {
-        (false, _) => "The Isobar cluster has lost its quorum".to_owned(),
-        (true, 1) => "A shard of the Isobar cluster has lost its quorum".to_owned(),
-        (true, count) => format!("{count} shards of the Isobar cluster have lost their quorum"),
-    };
-    let cause = match quorum.unreachable.as_slice() {
-        [] => "sees no leader".to_owned(),
-        names => format!("cannot reach {}", names.join(", ")),
-    };
-    let summary = format!("{problem}: node {} {cause}.", quorum.node);
-    let description = "Rules are not evaluated, so no new alert can fire; firing alerts stay firing. Writes and queries fail. \
-                       Restore the nodes or the network between them.";
-
-    OutgoingAlert {
-        labels: external_labels.with_label("alertname", NAME).with_label("severity", "critical"),
-        annotations: Labels::empty().with_label("summary", &summary).with_label("description", description),
-        starts_at: now,
-        ends_at: now + ALERT_VALIDITY_MS,
-        expr: String::new(),
-        evaluated_at: now,
-        owner: Some(TenantId::anonymous()),
-        evidence: None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn elections_and_starts_do_not_fire_and_flapping_does_not_resolve() {
-        let mut detector = OutageDetector::default();
-        let mut after = |checks: u32, has_quorum: bool| {
-            (0..checks).for_each(|_| detector.record_check(has_quorum));
-            (detector.should_fire(), detector.lost_checks > 0)
-        };
-
-        assert_eq!(after(STARTUP_FIRE_AFTER_CHECKS - 1, false), (false, true));
-        assert_eq!(after(1, true), (false, false));
-
-        for _ in 0..3 {
-            assert_eq!(after(FIRE_AFTER_CHECKS - 1, false), (false, true));
-            assert_eq!(after(RECOVER_AFTER_CHECKS, true), (false, false));
-        }
-
-        assert_eq!(after(FIRE_AFTER_CHECKS, false), (true, true));
-        assert_eq!(after(RECOVER_AFTER_CHECKS - 1, true), (false, true));
-        assert_eq!(after(1, false), (true, true));
-        assert_eq!(after(RECOVER_AFTER_CHECKS, true), (false, false));
+fn describe_quorum_loss(quorum: &Quorum) -> QuorumLoss<'_> {
+    QuorumLoss {
+        has_meta_quorum: quorum.has_meta_quorum,
+        lost_shards: quorum.lost_shards.len(),
+        unreachable: &quorum.unreachable,
+        node: &quorum.node,
     }
 }

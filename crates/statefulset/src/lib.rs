@@ -5,17 +5,19 @@
 //! cover `kubectl` or Argo CD, so the nodes protect themselves: a deleted pod keeps serving during
 //! its grace period until it is safe to stop (`shutdown`), and the members follow `spec.replicas`
 //! (`scaling`).
+//!
+//! `quorum` computes the effect of stopping this node on its Raft groups.
 
 mod quorum;
 mod scaling;
 mod shutdown;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use config::flags::ClusterFlags;
 use discovery::kubernetes::ApiClient;
 use http_client::api::{ApiError, percent_encode};
 use prometheus_client::metrics::counter::Counter;
@@ -23,8 +25,23 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde_json::Value;
 
+/// Identifies a StatefulSet and this node's pod in it.
+#[derive(Clone, Debug)]
+pub struct StatefulSetOptions {
+    /// The namespace of the StatefulSet.
+    pub namespace: String,
+    /// The name of the StatefulSet.
+    pub name: String,
+    /// The name of this node, which must be that of its pod.
+    pub pod: String,
+    /// The kubeconfig file; `None` selects the pod's service account.
+    pub kubeconfig: Option<PathBuf>,
+    /// The number of nodes that bootstrap the cluster if the StatefulSet cannot be read.
+    pub bootstrap_expect: usize,
+}
+
 /// The StatefulSet of this node.
-pub(super) struct StatefulSet {
+pub struct StatefulSet {
     client: Result<ApiClient, String>,
     namespace: String,
     name: String,
@@ -55,9 +72,9 @@ struct PodDeletion {
 type Pods = BTreeMap<String, Option<PodDeletion>>;
 
 impl StatefulSet {
-    /// Returns the StatefulSet that `flags` name, if any. Its size replaces
-    /// `--cluster.bootstrap-expect`, which `kubectl scale` does not update.
-    pub(super) async fn open(flags: &mut ClusterFlags, registry: &mut Registry) -> Result<Option<Self>> {
+    /// Returns the StatefulSet that `options` name, if any. The metrics are registered in either
+    /// case.
+    pub async fn open(options: Option<StatefulSetOptions>, registry: &mut Registry) -> Result<Option<Self>> {
         let (shutdown_delayed, surplus_nodes, errors): (Gauge, Gauge, Counter) = Default::default();
         registry.register(
             "isobar_cluster_surplus_nodes",
@@ -75,14 +92,15 @@ impl StatefulSet {
             shutdown_delayed.clone(),
         );
 
-        let Some((namespace, name)) = flags.statefulset.clone() else { return Ok(None) };
+        let Some(StatefulSetOptions { namespace, name, pod, kubeconfig, bootstrap_expect }) = options else {
+            return Ok(None);
+        };
         let mut set = Self {
-            client: ApiClient::from_environment(flags.kubeconfig.as_deref())
-                .map_err(|error| error.to_string()),
+            client: ApiClient::from_environment(kubeconfig.as_deref()).map_err(|error| error.to_string()),
             namespace,
             name,
-            pod: flags.node_name.clone().unwrap_or_default(),
-            bootstrap_expect: flags.bootstrap_expect,
+            pod,
+            bootstrap_expect,
             was_read: AtomicBool::new(false),
             shutdown_delayed,
             surplus_nodes,
@@ -101,12 +119,18 @@ impl StatefulSet {
         if let Ok(spec) = set.fetch_spec().await {
             set.bootstrap_expect = spec.replicas.max(1);
         }
-        flags.bootstrap_expect = set.bootstrap_expect;
-        if set.bootstrap_expect == 1 && ordinal == Some(0) {
-            // A node with a join list never bootstraps alone.
-            flags.join.clear();
-        }
         Ok(Some(set))
+    }
+
+    /// Returns the number of nodes that bootstrap the cluster: the size of the StatefulSet at
+    /// startup, or the configured number if the StatefulSet could not be read.
+    pub fn bootstrap_expect(&self) -> usize {
+        self.bootstrap_expect
+    }
+
+    /// Returns whether this node bootstraps the cluster without other nodes.
+    pub fn bootstraps_alone(&self) -> bool {
+        self.bootstrap_expect == 1 && self.pod_ordinal(&self.pod) == Some(0)
     }
 
     fn pod_ordinal(&self, node: &str) -> Option<usize> {

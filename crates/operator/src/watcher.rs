@@ -1,28 +1,24 @@
-//! Watches the Prometheus Operator objects that the configuration selects, and merges them into it.
+//! Watches the Prometheus Operator objects that the configuration selects, and converts them.
 
 mod events;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
-use config::{LoadedConfig, OperatorConfig};
-use discovery::kubernetes::{CustomKind, CustomObject, Watch};
-use operator::{ConvertedObject, Kind, Object, SecretKind, SecretRef, Secrets};
+use discovery::kubernetes::{Access, CustomKind, CustomObject, Watch};
 use parking_lot::Mutex;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use promql::ParseOptions;
 use tokio::sync::watch;
 
+use crate::{ConvertedObject, Kind, Object, SecretKind, SecretRef, Secrets};
 use events::{ObjectRef, Rejections};
 
 /// The object kinds that produce scrape jobs. A process that evaluates no rules needs only these.
-pub(super) const SCRAPE_KINDS: [Kind; 4] =
-    [Kind::ServiceMonitor, Kind::PodMonitor, Kind::Probe, Kind::ScrapeConfig];
+pub const SCRAPE_KINDS: [Kind; 4] = [Kind::ServiceMonitor, Kind::PodMonitor, Kind::Probe, Kind::ScrapeConfig];
 
 /// How often secrets and the installed kinds are polled: secrets are not watched, and kinds may be
 /// installed later.
@@ -43,11 +39,27 @@ struct State {
     state: &'static str,
 }
 
+/// Where to find Prometheus Operator objects, and which of them to select.
+#[derive(Clone, Debug, PartialEq)]
+pub struct OperatorConfig {
+    /// How the API server is reached.
+    pub access: Access,
+    /// The namespaces to select objects from; empty = all.
+    pub namespaces: Vec<String>,
+    /// A Kubernetes label selector for the objects; empty = all.
+    pub selector: String,
+    /// Whether objects may refer to files on the node that reads them.
+    pub allow_files: bool,
+    /// The namespace and name of the Service through which ServiceMonitors select the kubelets. It
+    /// need not exist.
+    pub kubelet_service: Option<(String, String)>,
+}
+
 /// The Prometheus Operator objects that this node watches.
-pub(super) struct Operator {
+pub struct Operator {
     kinds: &'static [Kind],
-    scraper: Arc<scrape::Manager>,
-    options: ParseOptions,
+    /// Shares Kubernetes watches with service discovery.
+    discovery: discovery::Context,
     /// The operator section of the active configuration.
     config: watch::Sender<Option<OperatorConfig>>,
     objects: Mutex<ConvertedObjects>,
@@ -59,12 +71,7 @@ pub(super) struct Operator {
 
 impl Operator {
     /// Creates an instance that watches no objects yet.
-    pub(super) fn new(
-        kinds: &'static [Kind],
-        scraper: &Arc<scrape::Manager>,
-        options: ParseOptions,
-        registry: &mut Registry,
-    ) -> Self {
+    pub fn new(kinds: &'static [Kind], discovery: discovery::Context, registry: &mut Registry) -> Self {
         let object_counts = Family::default();
         registry.register(
             "isobar_operator_objects",
@@ -72,46 +79,31 @@ impl Operator {
             object_counts.clone(),
         );
 
-        let scraper = Arc::clone(scraper);
         let (config, objects, rejected, secret_cache) = Default::default();
-        Self { kinds, scraper, options, config, objects, rejected, secret_cache, object_counts }
+        Self { kinds, discovery, config, objects, rejected, secret_cache, object_counts }
     }
 
-    /// Merges the selected objects into `loaded`. An invalid object is skipped and logged.
-    pub(super) fn merge_into(&self, loaded: &mut LoadedConfig) {
-        let Some(config) = loaded.isobar.operator.clone() else {
+    /// Passes each converted object, with its title, to `add_object`. An object that is invalid, or
+    /// that `add_object` rejects, is skipped and logged. Without a `config`, all objects are
+    /// forgotten.
+    pub fn merge_objects(
+        &self,
+        config: Option<&OperatorConfig>,
+        mut add_object: impl FnMut(&str, ConvertedObject, &Access) -> Result<(), String>,
+    ) {
+        let Some(config) = config else {
             self.objects.lock().clear();
             self.rejected.send_replace(Rejections::new());
             self.object_counts.clear();
             return;
         };
 
-        #[allow(clippy::disallowed_methods, reason = "server reads the environment")]
-        let env = |name: &str| std::env::var(name).ok();
         let objects = self.objects.lock().clone();
         let count = objects.len();
         let mut rejected = BTreeMap::new();
         for (object, converted) in objects {
             let title = object.to_string();
-            let outcome = converted.and_then(|converted| match converted {
-                ConvertedObject::Jobs(text) => loaded.add_jobs(&title, &text, &config.access, &env),
-                ConvertedObject::Rules(text) => {
-                    ruler::parse(&text, false, &self.options).map_err(|errors| errors.join("; "))?;
-                    loaded.rule_texts.push((title.clone(), text));
-                    Ok(())
-                }
-                ConvertedObject::Slos(text) => loaded.add_slos(&title, &text, &self.options),
-                ConvertedObject::Alerting(text) => {
-                    let file = loaded.isobar.alertmanager_file.as_deref();
-                    config::alertmanager::load_config_from_sources(
-                        &loaded.sources,
-                        file,
-                        std::slice::from_ref(&text),
-                    )?;
-                    loaded.alerting_parts.push(text);
-                    Ok(())
-                }
-            });
+            let outcome = converted.and_then(|converted| add_object(&title, converted, &config.access));
             if let Err(reason) = outcome {
                 let reason = self.redact_secrets(&object.namespace, reason);
                 rejected.insert(object, reason);
@@ -152,7 +144,7 @@ impl Operator {
     }
 
     /// Sets the configuration that selects which objects [`Operator::watch_and_report`] watches.
-    pub(super) fn set_config(&self, config: Option<&OperatorConfig>) {
+    pub fn set_config(&self, config: Option<&OperatorConfig>) {
         self.config.send_if_modified(|current| {
             let has_changed = current.as_ref() != config;
             if has_changed {
@@ -164,7 +156,7 @@ impl Operator {
 
     /// Calls `reload` whenever the converted objects change, and reports rejected ones as
     /// Kubernetes events. Never returns.
-    pub(super) async fn watch_and_report<F: Future<Output = Result<(), String>>>(
+    pub async fn watch_and_report<F: Future<Output = Result<(), String>>>(
         &self,
         reload: impl Fn() -> F,
     ) -> Infallible {
@@ -217,14 +209,9 @@ impl Operator {
 
             let kinds: Vec<CustomKind> = self.kinds.iter().map(|kind| kind.api_resource()).collect();
             // Existing watches continue, and newly installed kinds are watched too.
-            let started = Watch::start(
-                self.scraper.discovery_context(),
-                &config.access,
-                &kinds,
-                &config.namespaces,
-                &config.selector,
-            )
-            .await;
+            let started =
+                Watch::start(&self.discovery, &config.access, &kinds, &config.namespaces, &config.selector)
+                    .await;
 
             match started {
                 Ok(watch) => {

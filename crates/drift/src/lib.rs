@@ -4,6 +4,9 @@
 //! The key `settings/NODE` holds a node's settings as JSON and is removed with the node. If a difference could mix tenants'
 //! data, the node rejects the affected requests. Any other difference is drift, shown in the status, the web UI and a
 //! metric.
+//!
+//! [`ConfigComparison`] publishes the settings and applies the verdict. `compare` derives the
+//! verdict from the settings of all members, and `encoding` defines the bytes that are compared.
 
 mod compare;
 mod encoding;
@@ -14,22 +17,20 @@ use std::time::Duration;
 
 use api::{Notifications, Readiness};
 use config::LoadedConfig;
-use config::flags::ServeFlags;
 use futures::future::join_all;
 use model::seam::{BoxFuture, Clock};
-use model::{Failure, Labels, NodeId};
+use model::{Failure, Labels, NodeId, TenantId};
 use parking_lot::Mutex;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replication::Replication;
 use replication::coordination::{Coordinator, Participant, Responder};
+use ruler::Group;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use self::compare::{Member, NodeSettings, Verdict, WORK_ROLES, compare_settings};
-use super::roles::Roles;
-use super::rules::Rules;
 
 /// The lease name that participating nodes offer, so that the meta group records which of them are
 /// up.
@@ -41,8 +42,32 @@ const COMPARE_INTERVAL: Duration = Duration::from_millis(500);
 /// to acknowledge them.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The roles of a node. They determine which of its settings are compared.
+#[derive(Clone, Copy, Debug)]
+pub struct Roles {
+    /// Whether the node stores replicas of shards.
+    pub store: bool,
+    /// Whether the node scrapes targets.
+    pub scrape: bool,
+    /// Whether the node evaluates rules.
+    pub rule: bool,
+    /// Whether the node groups alerts and sends notifications.
+    pub alert: bool,
+}
+
+/// A summary of the active rule and alerting configuration, which nodes compare.
+#[derive(Clone, Debug, Default)]
+pub struct ConfigSummary {
+    /// Whether there are rule groups, in files or stored.
+    pub has_groups: bool,
+    /// A digest of the groups in files, if there are any.
+    pub rule_files: Option<String>,
+    /// A digest of the Alertmanager configuration, if there is one.
+    pub alertmanager: Option<String>,
+}
+
 /// Publishes this node's settings and compares them with those of the other nodes.
-pub(super) struct ConfigComparison {
+pub struct ConfigComparison {
     replication: Weak<Replication>,
     coordinator: Coordinator,
     node: NodeId,
@@ -68,14 +93,22 @@ fn settings_key(node: NodeId) -> Vec<u8> {
 }
 
 /// Returns a short hash of a configuration. The text itself may contain secrets.
-pub(super) fn config_digest(text: &str) -> String {
+fn config_digest(text: &str) -> String {
     format!("hash {:08x}", Labels::empty().with_label("text", text).hash128() as u32)
+}
+
+/// Returns a digest of the rule groups from files, regardless of their order, or `None` if there
+/// are no groups.
+pub fn rule_files_digest(groups: &[Group]) -> Option<String> {
+    let digests: BTreeSet<u128> = groups.iter().map(Group::content_digest).collect();
+    (!groups.is_empty())
+        .then(|| format!("{} groups, {}", groups.len(), config_digest(&format!("{digests:?}"))))
 }
 
 /// Returns a digest of the Alertmanager configuration in `loaded` and of the files that match
 /// `templates`, or `None` if there is no such configuration. The files were read a moment ago; one
 /// that has become unreadable counts as empty until the next reload.
-pub(super) fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Option<String> {
+pub fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -> Option<String> {
     let file = loaded.isobar.alertmanager_file.clone();
     if file.is_none() && loaded.alerting_parts.is_empty() {
         return None;
@@ -98,9 +131,9 @@ pub(super) fn alertmanager_digest(loaded: &LoadedConfig, templates: &[String]) -
 impl ConfigComparison {
     /// Creates the comparison without publishing anything yet. Tenancy conflicts are reported to
     /// `readiness`, and banners to `notifications`.
-    pub(super) fn new(
+    pub fn new(
         replication: &Arc<Replication>,
-        flags: &ServeFlags,
+        external_url: &str,
         roles: Roles,
         settings: &api::Settings,
         (readiness, notifications): (Arc<Readiness>, Arc<Notifications>),
@@ -127,7 +160,7 @@ impl ConfigComparison {
             coordinator,
             roles,
             delta_mode: settings.delta_mode,
-            external_url: flags.external_url.trim_end_matches('/').to_owned(),
+            external_url: external_url.trim_end_matches('/').to_owned(),
             local_settings: Mutex::new(local_settings),
             last_comparison: Mutex::default(),
             may_alert: watch::Sender::new(false),
@@ -141,24 +174,24 @@ impl ConfigComparison {
     }
 
     /// Subscribes to whether this node may hold the alerting lease.
-    pub(super) fn may_alert(&self) -> watch::Receiver<bool> {
+    pub fn may_alert(&self) -> watch::Receiver<bool> {
         self.may_alert.subscribe()
     }
 
     /// Subscribes to whether this node must suspend scrapes and rule files, because its default
     /// tenant differs from the cluster's.
-    pub(super) fn suspended(&self) -> watch::Receiver<bool> {
+    pub fn suspended(&self) -> watch::Receiver<bool> {
         self.suspended.subscribe()
     }
 
     /// Subscribes to whether the cluster has rule groups but no running node that evaluates them.
-    pub(super) fn rules_unassigned(&self) -> watch::Receiver<bool> {
+    pub fn rules_unassigned(&self) -> watch::Receiver<bool> {
         self.rules_unassigned.subscribe()
     }
 
     /// Publishes this node's tenancy settings. On return, this node and the nodes that responded
     /// have applied each other's settings.
-    pub(super) async fn publish_at_startup(self: &Arc<Self>) {
+    pub async fn publish_at_startup(self: &Arc<Self>) {
         let previous = self.published_settings(self.node);
         if let Some(previous) = previous.clone() {
             // Keep the previously published values until the configuration is loaded, so that a
@@ -204,10 +237,9 @@ impl ConfigComparison {
     }
 
     /// Updates this node's settings from the active configuration.
-    pub(super) fn update(&self, loaded: &LoadedConfig, rules: &Rules) {
-        let Roles { store, scrape, rule, alert, .. } = self.roles;
+    pub fn update(&self, loaded: &LoadedConfig, summary: ConfigSummary, default_tenant: &TenantId) {
+        let Roles { store, scrape, rule, alert } = self.roles;
         let window = loaded.storage.out_of_order_window_ms.map(model::time::format_duration);
-        let summary = rules.summary();
         let none = || "none".to_owned();
         let labels = loaded.global.external_labels.iter().map(|(name, value)| format!("{name}={value:?}"));
         let labels = Vec::from_iter(labels.collect::<BTreeSet<_>>());
@@ -216,7 +248,7 @@ impl ConfigComparison {
         let ha = &loaded.isobar.ha;
         let ha_labels: Vec<&str> = ha.cluster_labels().chain(ha.replica_labels()).collect();
         let retention =
-            Some(encoding::comparable_retention(loaded, &rules.tenant)).filter(|rules| !rules.0.is_empty());
+            Some(encoding::comparable_retention(loaded, default_tenant)).filter(|rules| !rules.0.is_empty());
         let limits = Some(&loaded.isobar.limits).filter(|limits| ***limits != model::LimitTable::default());
 
         // Earlier versions expand SLOs to different rules and set no retention for them. They do
@@ -252,7 +284,7 @@ impl ConfigComparison {
             (
                 "stream-aggregation",
                 rule && !aggregations.is_empty() || store && expires_inputs,
-                config_digest(&encoding::encode_aggregations(aggregations, &rules.tenant)),
+                config_digest(&encoding::encode_aggregations(aggregations, default_tenant)),
             ),
             ("external-alertmanagers", rule, loaded.alerting.sets.len().to_string()),
             ("alertmanager-config", alert, summary.alertmanager.clone().unwrap_or_else(none)),
@@ -273,10 +305,7 @@ impl ConfigComparison {
 
     /// Keeps this node's published record and its verdict up to date, calling `update` to refresh
     /// its settings. Never returns.
-    pub(super) async fn publish_and_compare_periodically(
-        &self,
-        update: impl Fn(),
-    ) -> std::convert::Infallible {
+    pub async fn publish_and_compare_periodically(&self, update: impl Fn()) -> std::convert::Infallible {
         let publishing = async {
             let mut was_failing = false;
             loop {

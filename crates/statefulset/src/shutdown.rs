@@ -23,7 +23,7 @@ const QUORUM_LOST_AFTER: Duration = Duration::from_secs(20);
 impl StatefulSet {
     /// Delays a requested stop until the cluster can do without this node, or the grace period is
     /// ending.
-    pub(in crate::role) async fn wait_until_safe_to_stop(&self, replication: &Arc<Replication>) {
+    pub async fn wait_until_safe_to_stop(&self, replication: &Arc<Replication>) {
         let started = Instant::now();
         let mut lost_since = None;
         let mut last_state = None;

@@ -4,26 +4,15 @@
 //! symbolic links resolved. The first node that loads it records its own spelling under all of these, and
 //! that spelling identifies the file's groups on every node. It also identifies them on nodes that record
 //! nothing, so that no group runs twice during an upgrade.
-//!
-//! | key | value |
-//! |---|---|
-//! | `rules/file/PATH` | the spelling that identifies the file |
-//! | `rules/files-version` | changes whenever files are added |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-use model::Failure;
-use replication::coordination::Coordinator;
-
-const PREFIX: &str = "rules/file/";
-pub(super) const VERSION_KEY: &[u8] = b"rules/files-version";
-
 /// A rule file of this node.
 #[derive(Clone, Debug)]
-pub(super) struct RuleFile {
+pub struct RuleFile {
     /// The path as this node's configuration spells it.
-    pub(super) spelling: String,
+    spelling: String,
     /// The paths under which the file may be recorded, the most portable first.
     paths: Vec<String>,
 }
@@ -43,7 +32,7 @@ fn normalize_path(path: &Path) -> PathBuf {
 
 impl RuleFile {
     /// Describes the rule file at `path`, which is named by the configuration file in `config_dir`.
-    pub(super) fn from_path(path: &Path, config_dir: &Path) -> Self {
+    pub fn from_path(path: &Path, config_dir: &Path) -> Self {
         let absolute = |path: &Path| {
             std::path::absolute(Path::new(".").join(path)).ok().map(|path| normalize_path(&path))
         };
@@ -67,21 +56,24 @@ impl RuleFile {
     }
 
     /// Describes rules that do not come from a file, under a title that is the same on every node.
-    pub(super) fn from_title(title: &str) -> Self {
+    pub fn from_title(title: &str) -> Self {
         Self { spelling: title.to_owned(), paths: vec![title.to_owned()] }
     }
 }
 
 /// The recorded spellings by path.
 #[derive(Debug, Default)]
-pub(super) struct RuleFileAliases(BTreeMap<String, String>);
+pub struct RuleFileAliases(BTreeMap<String, String>);
 
 impl RuleFileAliases {
-    /// Reads the recorded spellings from this node's replica of the meta group.
-    pub(super) fn read(coordinator: &Coordinator) -> Result<Self, Failure> {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let pairs = coordinator.scan_prefix(PREFIX.as_bytes())?;
-        Ok(Self(pairs.iter().map(|(key, value)| (text(&key[PREFIX.len()..]), text(value))).collect()))
+    /// Wraps the spellings that the cluster has recorded, by path.
+    pub fn from_records(records: BTreeMap<String, String>) -> Self {
+        Self(records)
+    }
+
+    /// Returns the number of paths that have a spelling.
+    pub fn path_count(&self) -> usize {
+        self.0.len()
     }
 
     fn recorded_spelling(&self, file: &RuleFile) -> Option<&String> {
@@ -89,7 +81,7 @@ impl RuleFileAliases {
     }
 
     /// Returns a unique identity for each of `files`, keyed by this node's spelling.
-    pub(super) fn file_identities<'f>(&self, files: &'f [RuleFile]) -> BTreeMap<&'f str, String> {
+    pub fn file_identities<'f>(&self, files: &'f [RuleFile]) -> BTreeMap<&'f str, String> {
         let (recorded, new): (Vec<_>, Vec<_>) =
             files.iter().partition(|file| self.recorded_spelling(file).is_some());
         let mut taken = BTreeSet::new();
@@ -105,14 +97,14 @@ impl RuleFileAliases {
 
     /// Returns the identity of the stored groups in `namespace`: its name, with a prefix if that
     /// name already identifies a file.
-    pub(super) fn namespace_identity(&self, namespace: &str) -> String {
+    pub fn namespace_identity(&self, namespace: &str) -> String {
         // No namespace begins with a slash.
         let prefix = if self.0.values().any(|file| file == namespace) { "/stored/" } else { "" };
         format!("{prefix}{namespace}")
     }
 
     /// Adds those of `files` that are not recorded yet, and returns the new records.
-    fn add_new_files(&mut self, files: &[RuleFile]) -> BTreeMap<String, String> {
+    pub fn add_new_files(&mut self, files: &[RuleFile]) -> BTreeMap<String, String> {
         let sources = self.file_identities(files);
         let unknown = files.iter().filter(|file| self.recorded_spelling(file).is_none());
         let records = unknown
@@ -120,28 +112,6 @@ impl RuleFileAliases {
         let records: BTreeMap<String, String> = records.collect();
         self.0.extend(records.clone());
         records
-    }
-
-    /// Records `files` in the cluster. Returns the spellings including `files`, and whether the
-    /// cluster has recorded all of them. That is `false` if another node came first or there is no
-    /// quorum; call again in that case.
-    pub(super) async fn record_files(
-        coordinator: &Coordinator,
-        files: &[RuleFile],
-    ) -> Result<(Self, bool), Failure> {
-        let mut aliases = Self::read(coordinator)?;
-        let key = |path: &str| format!("{PREFIX}{path}").into_bytes();
-        let records = aliases.add_new_files(files);
-        if records.is_empty() {
-            return Ok((aliases, true));
-        }
-
-        let expect = records.keys().map(|path| (key(path), None)).collect();
-        let version = (VERSION_KEY.to_vec(), Some(aliases.0.len().to_string().into_bytes()));
-        let writes = records.into_iter().map(|(path, source)| (key(&path), Some(source.into_bytes())));
-        let change = coordinator.compare_and_set(expect, writes.chain([version]).collect());
-        let is_recorded = matches!(tokio::time::timeout(super::RECORD_TIMEOUT, change).await, Ok(Ok(true)));
-        Ok((aliases, is_recorded))
     }
 }
 

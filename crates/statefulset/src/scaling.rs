@@ -19,7 +19,7 @@ const DRAINED_PREFIX: &str = "statefulset/drained/";
 impl StatefulSet {
     /// Keeps the members in line with the StatefulSet. Returns only if the node must restart,
     /// because the size changed before the cluster was bootstrapped.
-    pub(in crate::role) async fn reconcile_periodically(&self, replication: &Replication) {
+    pub async fn reconcile_periodically(&self, replication: &Replication) {
         loop {
             let is_empty = || replication.identity().standing == MembershipState::Empty;
             let outcome = match self.fetch_spec().await {

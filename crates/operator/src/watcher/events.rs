@@ -6,13 +6,14 @@ use std::fmt;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
-use config::OperatorConfig;
 use discovery::kubernetes::{Access, ApiClient};
 use http_client::api::{ApiError, percent_encode};
 use model::seam::{Clock as _, SystemClock};
-use operator::Kind;
 use serde_json::json;
 use tokio::sync::watch;
+
+use super::OperatorConfig;
+use crate::Kind;
 
 /// How often events are created again, because they expire, by default after an hour.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(300);

@@ -8,12 +8,14 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use alert::{Alert, DropReason};
+use model::seam::BoxFuture;
 use model::{Code, Failure, Labels};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-use super::cluster::{RemoteLeaseHolder, forward_alerts};
+use crate::alert::Alert;
+use crate::dropped::DropReason;
+use crate::manager::Alerting;
 
 /// The maximum number of queued alerts. Rules resend each alert after a minute.
 const MAX_QUEUED: usize = 100_000;
@@ -29,6 +31,13 @@ const MAX_BATCH_BYTES: usize = 1 << 20;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The longest time that a rule waits for the delivery of its alerts.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A client for the other node that holds the alerting lease.
+pub trait LeaseHolderClient: Send + Sync {
+    /// Sends alerts to the lease holder. Fails with [`Code::Invalid`] if the holder rejects the
+    /// whole batch. The inbox retries after any other failure.
+    fn forward_alerts<'a>(&'a self, alerts: &'a [Alert]) -> BoxFuture<'a, Result<(), Failure>>;
+}
 
 /// An alert with the sequence number of the call that queued it.
 type SequencedAlert = (u64, Alert);
@@ -88,8 +97,9 @@ impl AlertQueue {
     }
 }
 
+/// The alerts of this node's rules that have not reached the holder of the alerting lease yet.
 #[derive(Default)]
-pub(super) struct Inbox {
+pub struct Inbox {
     queue: Mutex<AlertQueue>,
     alerts_added: Notify,
     /// All alerts with a lower sequence number have been delivered.
@@ -98,8 +108,8 @@ pub(super) struct Inbox {
 
 impl Inbox {
     /// Queues alerts for [`Inbox::run_delivery`]. Returns when they are delivered, or after
-    /// [`DELIVERY_TIMEOUT`].
-    pub(super) async fn submit(&self, mut alerts: Vec<Alert>, alerting: &alert::Alerting) {
+    /// `DELIVERY_TIMEOUT`.
+    pub async fn submit(&self, mut alerts: Vec<Alert>, alerting: &Alerting) {
         // Drop oversized alerts here, since the lease holder would reject them.
         alerts.retain(|alert| {
             let count_invalid = |error: &&str| {
@@ -182,18 +192,14 @@ impl Inbox {
     }
 
     /// Delivers queued alerts to the lease holder, which may be this node. Never returns.
-    pub(super) async fn run_delivery(
-        self: Arc<Self>,
-        alerting: alert::Alerting,
-        lease_holder: RemoteLeaseHolder,
-    ) {
+    pub async fn run_delivery(self: Arc<Self>, alerting: Alerting, lease_holder: impl LeaseHolderClient) {
         let alerting = &alerting;
         let lease_holder = &lease_holder;
         let send_batch = |alerts: Vec<Alert>| async move {
             if alerting.holds_lease() {
                 alerting.put_alerts(alerts).await.map(drop)
             } else {
-                forward_alerts(lease_holder, &alerts).await
+                lease_holder.forward_alerts(&alerts).await
             }
         };
         let on_rejected = |labels, error: &str| alerting.count_dropped(DropReason::Invalid, &[labels], error);
@@ -253,7 +259,7 @@ mod tests {
             updated_at: 0,
             timeout: false,
             generator_url: String::new(),
-            expiry: alert::Expiry::Held,
+            expiry: crate::Expiry::Held,
             owner: None,
             evidence: None,
         }

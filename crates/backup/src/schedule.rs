@@ -2,18 +2,22 @@
 //! reports the last success.
 
 use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
-use backup::{BackupProgress, Repository};
-use config::backup::{BackupSchedule, Destination};
 use model::Failure;
+use model::seam::Clock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use replication::BackupTrigger;
+use replication::{BackupTrigger, Replication};
 
-use super::RunningNode;
+use crate::BackupProgress;
+use crate::destination::Destination;
+use crate::repository::Repository;
+use crate::upload::back_up;
 
 const LEASE: &str = "backup";
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,8 +25,28 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(300);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
+/// The `isobar.backup` section.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupSchedule {
+    /// A `file://` or `s3://` URL.
+    pub destination: Option<String>,
+    /// The object storage configuration file. It is read for each backup, so that credentials can
+    /// be rotated.
+    pub objstore_config_file: Option<PathBuf>,
+    /// The time from the end of one backup to the start of the next, in ms.
+    pub interval_ms: i64,
+    /// The number of backups to keep; 0 keeps all.
+    pub keep: usize,
+    /// The percentage of the stored objects that each backup reads back.
+    pub verify_percent: u8,
+}
+
+/// Builds a destination from a URL and an object storage configuration file. Also returns the keys
+/// of the file that have no effect.
+pub type LoadDestination = fn(Option<&str>, Option<&Path>) -> Result<(Destination, Vec<String>), String>;
+
 #[derive(Default)]
-pub(super) struct BackupMetrics {
+struct BackupMetrics {
     last_success: Family<[(&'static str, &'static str); 1], Gauge>,
     interval: Gauge,
     failures: Counter,
@@ -32,7 +56,7 @@ pub(super) struct BackupMetrics {
 }
 
 impl BackupMetrics {
-    pub(super) fn new(registry: &mut Registry) -> Self {
+    fn new(registry: &mut Registry) -> Self {
         let metrics = Self::default();
         let registry = registry.sub_registry_with_prefix("isobar_backup");
         registry.register(
@@ -77,26 +101,51 @@ impl BackupMetrics {
     }
 }
 
-impl RunningNode {
+/// Makes the scheduled backups while this node holds the backup lease.
+pub struct BackupScheduler {
+    replication: Arc<Replication>,
+    is_storage_node: bool,
+    load_destination: LoadDestination,
+    clock: Arc<dyn Clock>,
+    metrics: BackupMetrics,
+}
+
+impl BackupScheduler {
+    /// Creates the scheduler and registers its metrics. Only a storage node makes backups.
+    /// `load_destination` is called for each backup, so that credentials can be rotated.
+    pub fn new(
+        replication: Arc<Replication>,
+        is_storage_node: bool,
+        load_destination: LoadDestination,
+        clock: Arc<dyn Clock>,
+        registry: &mut Registry,
+    ) -> Self {
+        Self { replication, is_storage_node, load_destination, clock, metrics: BackupMetrics::new(registry) }
+    }
+
     /// Waits for [`CHECK_INTERVAL`], updates the metrics, and returns the active schedule if this
     /// is a storage node.
-    async fn poll_backup_schedule(&self) -> Option<BackupSchedule> {
+    async fn poll_backup_schedule(
+        &self,
+        active_schedule: &impl Fn() -> Option<BackupSchedule>,
+    ) -> Option<BackupSchedule> {
         tokio::time::sleep(CHECK_INTERVAL).await;
         for trigger in [BackupTrigger::Manual, BackupTrigger::Schedule] {
             if let Ok(Some(ms)) = self.replication.last_backup_time(trigger) {
-                self.backups.set_last_success(trigger, ms);
+                self.metrics.set_last_success(trigger, ms);
             }
         }
-        let schedule = self.current.load().isobar.backup.clone();
-        self.backups.interval.set(schedule.as_ref().map_or(0, |schedule| schedule.interval_ms / 1000));
-        schedule.filter(|_| self.roles.store)
+        let schedule = active_schedule();
+        self.metrics.interval.set(schedule.as_ref().map_or(0, |schedule| schedule.interval_ms / 1000));
+        schedule.filter(|_| self.is_storage_node)
     }
 
-    pub(super) async fn run_backups(&self) -> Infallible {
+    /// Makes backups according to `active_schedule`, which is polled for changes. Never returns.
+    pub async fn run_backups(&self, active_schedule: impl Fn() -> Option<BackupSchedule>) -> Infallible {
         let coordinator = self.replication.coordinator();
         let mut offer = None;
         loop {
-            let Some(schedule) = self.poll_backup_schedule().await else {
+            let Some(schedule) = self.poll_backup_schedule(&active_schedule).await else {
                 if offer.take().is_some()
                     && let Err(failure) = coordinator.withdraw_offer(LEASE).await
                 {
@@ -112,7 +161,7 @@ impl RunningNode {
 
             // If a backup is cancelled here, the next one resumes it.
             let changed = async {
-                while self.poll_backup_schedule().await.as_ref() == Some(&schedule)
+                while self.poll_backup_schedule(&active_schedule).await.as_ref() == Some(&schedule)
                     && lease.borrow().is_some()
                 {}
             };
@@ -129,7 +178,7 @@ impl RunningNode {
             if let Err(failure) = Box::pin(self.back_up_if_due(schedule)).await {
                 delay = RETRY_DELAY.min(Duration::from_millis(schedule.interval_ms.unsigned_abs()));
                 tracing::error!(error = %failure, "the scheduled backup failed; retrying in {delay:?}");
-                self.backups.failures.inc();
+                self.metrics.failures.inc();
             }
             tokio::time::sleep(delay).await;
         }
@@ -152,9 +201,11 @@ impl RunningNode {
     }
 
     async fn back_up_if_due(&self, schedule: &BackupSchedule) -> Result<(), Failure> {
-        let (destination, ignored) =
-            Destination::new(schedule.destination.as_deref(), schedule.objstore_config_file.as_deref())
-                .map_err(Failure::invalid)?;
+        let (destination, ignored) = (self.load_destination)(
+            schedule.destination.as_deref(),
+            schedule.objstore_config_file.as_deref(),
+        )
+        .map_err(Failure::invalid)?;
         let now = self.replication.agreed_clock().now_ms();
         // Use the absolute difference, because a time far in the future came from a wrong clock.
         if self.last_backup_time(&destination).await?.abs_diff(now) < schedule.interval_ms.unsigned_abs() {
@@ -166,8 +217,7 @@ impl RunningNode {
         let repository = Repository::create(&destination)?;
         let verify_share = f64::from(schedule.verify_percent) / 100.0;
         let mut on_progress = self.backup_progress_reporter();
-        let done =
-            backup::back_up(&*self.replication, &repository, now, verify_share, &mut on_progress).await?;
+        let done = back_up(&*self.replication, &repository, now, verify_share, &mut on_progress).await?;
         tracing::info!(backup = done.progress.name, "backup complete: {}", done.progress);
         self.replication.record_backup(BackupTrigger::Schedule).await?;
 
@@ -177,7 +227,7 @@ impl RunningNode {
 
         for problem in done.verify_other_backups(&repository, &mut on_progress).await? {
             tracing::error!(problem, "an older backup is corrupt and cannot be repaired");
-            self.backups.corruptions.inc();
+            self.metrics.corruptions.inc();
         }
         Ok(())
     }
@@ -186,9 +236,9 @@ impl RunningNode {
         let mut last_logged = self.clock.monotonic_time();
         let mut counted = BackupProgress::default();
         move |progress| {
-            self.backups.uploaded_bytes.inc_by(progress.bytes - counted.bytes);
-            self.backups.verified_bytes.inc_by(progress.verified_bytes - counted.verified_bytes);
-            self.backups.corruptions.inc_by(progress.corrupt_objects - counted.corrupt_objects);
+            self.metrics.uploaded_bytes.inc_by(progress.bytes - counted.bytes);
+            self.metrics.verified_bytes.inc_by(progress.verified_bytes - counted.verified_bytes);
+            self.metrics.corruptions.inc_by(progress.corrupt_objects - counted.corrupt_objects);
             counted.clone_from(progress);
 
             if self.clock.monotonic_time() >= last_logged + PROGRESS_INTERVAL {
