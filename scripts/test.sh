@@ -15,7 +15,7 @@ export CARGO_TERM_COLOR=never CARGO_TERM_QUIET=false
 in_process_targets=(distributed naive workspace)
 # Optional data beside the clone.
 shared=${ISOBAR_SHARED_DIR:-../shared}/data
-web_ui=crates/api/ui
+web_ui=crates/web_ui/assets
 
 failed=0
 work=$(mktemp -d)

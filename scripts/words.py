@@ -127,7 +127,7 @@ def checked_files(root: Path) -> list[Path]:
     rust = list(root.glob("crates/*/src/**/*.rs"))
     tests = test_modules(rust)
     files += [file for file in rust if tests.isdisjoint([file, *file.parents])]
-    for pattern in ("crates/*/ui/**/*.js", "crates/*/ui/**/*.html", "deploy/rules/*.yml"):
+    for pattern in ("crates/web_ui/assets/**/*.js", "crates/web_ui/assets/**/*.html", "deploy/rules/*.yml"):
         files += root.glob(pattern)
     return sorted(files)
 

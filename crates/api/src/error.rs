@@ -1,6 +1,8 @@
 //! Maps all failures to HTTP responses, with the error types, status codes and envelope of
 //! Prometheus.
 
+pub(crate) mod alertmanager;
+
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};

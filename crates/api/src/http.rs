@@ -1,6 +1,7 @@
 //! Request processing around the handlers: connections, TLS, authentication, middleware, bodies.
 
 pub(crate) mod access;
+mod alertmanager_conventions;
 pub(crate) mod body;
 pub(crate) mod connections;
 pub(crate) mod drain_body;

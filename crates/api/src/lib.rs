@@ -7,20 +7,23 @@
 //! has everything around a request: [`listen`] (connections), [`web`] (access control), middleware
 //! and bodies.
 //!
+//! Imports point one way: `router` uses `handlers`, which use `params` and `state`, which use the
+//! remaining modules. What `state` holds or the middleware needs is therefore outside `handlers`:
+//! `rejections` and `recent_queries` (a node's lists of rejected writes and of queries),
+//! `peer_lists` (collecting such lists from all nodes) and `write_protocol`.
+//!
+//! `router/alerting.rs` decides whether this node, the holder of the alerting lease or all regions
+//! serve an alerting request. `handlers/region/alerting_call.rs` has the operations that are asked
+//! of each region, including this cluster.
+//!
 //! Not here: query semantics (`query`, `engine`), sample storage (`model::seam::SampleSink`), Raft,
-//! scraping. This is the only crate that depends on axum.
+//! scraping. This is the only crate that depends on axum. The files of the web UI are in the `web_ui`
+//! crate, and arrive through [`UiSource`].
 //!
 //! Large responses are encoded and compressed on query threads (`http/offload.rs`).
 //! `handlers/import.rs` reads the stored samples of a batch's series, and writes only those that
 //! are neither stored nor covered by another sender's. They take the write path as a backfill,
 //! which is exempt from the out-of-order window and from remote write.
-//!
-//! # Web UI
-//!
-//! `ui/` is plain JavaScript without a build step. The server only lists dashboard files, and
-//! `ui/dashboard/` interprets them: `view` → `variables` → `layout` → `panel` → `queries` →
-//! `transform` → `fields` → one renderer per panel type. The pages of services, metrics and SLOs
-//! generate such dashboards.
 
 mod banner;
 mod encode;
@@ -34,9 +37,13 @@ mod http;
 mod metrics;
 mod options;
 mod params;
+mod peer_lists;
 mod read_permits;
+mod recent_queries;
+mod rejections;
 mod router;
 mod state;
+mod write_protocol;
 
 pub use self::http::listen::{ClientAddress, ListenLimits, serve};
 pub use self::http::{listen, web};
@@ -47,18 +54,18 @@ pub use formats::otlp::{
     Strategy as OtlpStrategy,
 };
 pub use handlers::alertmanager::forward::{decode_forwarded_response, encode_forwarded_request};
-pub use handlers::alertmanager::forwarded::ForwardedRequestHandler;
-pub use handlers::dashboards::{DashboardFile, DashboardSummary, UiSource};
-pub use handlers::ha::{HaPeers, export_ha_pairs};
+pub use handlers::ha::export_ha_pairs;
 pub use handlers::management::encode_own_metrics;
-pub use handlers::rejections::Rejections;
-pub use handlers::rejections::list::{NodeResponse, PeerLists};
-pub use handlers::top_queries::RecentQueries;
 pub use metrics::ApiMetrics;
+pub use peer_lists::{HaPeers, NodeResponse, PeerLists};
 pub use read_permits::ReadPermits;
+pub use recent_queries::RecentQueries;
+pub use rejections::Rejections;
+pub use router::forwarded::ForwardedRequestHandler;
 pub use router::{all_endpoints, build_router};
 pub use state::{
-    AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, ImportSpaceCheck,
-    Namespaces, NotReadyReasonFn, PoolConfigFn, Readiness, ReadyState, RecoverFn, RecoverRequest, ReloadFn,
-    RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict, WritePermits,
+    AlertingLeaseHolder, AlertmanagerConfigStore, ApiState, BuildInfo, CardinalitySource, DashboardFile,
+    DashboardSummary, ImportSpaceCheck, Namespaces, NotReadyReasonFn, PoolConfigFn, Readiness, ReadyState,
+    RecoverFn, RecoverRequest, ReloadFn, RuleStore, Rules, RuntimeInfo, Settings, TenancyConflict, UiSource,
+    WritePermits,
 };

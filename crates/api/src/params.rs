@@ -11,11 +11,11 @@ use model::{TenantId, TimeRange, number, time};
 use query::Origin;
 
 use crate::error::ApiError;
-use crate::handlers::top_queries::Client;
 use crate::http::access::{AuditedParams, Caller, NodeWide};
 use crate::http::body::read_limited;
 use crate::http::form::{Form, decode_form, decode_multipart};
 use crate::http::listen::ClientAddress;
+use crate::recent_queries::Client;
 use crate::state::{ApiState, TenancyConflict};
 
 /// The maximum number of `match[]` parameters in a request.
@@ -51,6 +51,26 @@ impl Params {
         let mut params = Self::default();
         decode_form(url.query().unwrap_or("").as_bytes(), &mut params.pairs)?;
         Ok(params)
+    }
+
+    /// Returns the parameters with which this process calls one of its own handlers on behalf of
+    /// `tenant`, or of the operator with `None`. Fails if a request for that tenant would be rejected
+    /// because of a [`TenancyConflict`].
+    pub(crate) fn for_direct_call(
+        state: &ApiState,
+        tenant: Option<&TenantId>,
+        pairs: Vec<(String, String)>,
+    ) -> Result<Self, ApiError> {
+        if let Some(reason) = state.readiness.tenancy_conflict().rejection_reason(tenant) {
+            return Err(tenancy_conflict_error(reason));
+        }
+        if !state.settings.tenancy {
+            return Ok(Self { pairs, ..Self::default() });
+        }
+
+        let alerting_tenant = tenant.cloned();
+        let tenant = tenant.unwrap_or(&state.settings.default_tenant).clone();
+        Ok(Self { pairs, tenant: Some(tenant), alerting_tenant, ..Self::default() })
     }
 
     /// Returns a copy that has only the parameters in `names`.
@@ -258,6 +278,22 @@ pub(crate) fn alerting_tenant(
     Ok(Some(request_tenant(request, state)?).filter(|_| !is_operator(request, state)))
 }
 
+/// Returns the tenants whose entries the caller may see. `None` means all entries, including those
+/// of requests without a valid tenant.
+pub(crate) fn visible_tenants(
+    request: &http::request::Parts,
+    state: &ApiState,
+) -> Result<Option<Vec<TenantId>>, ApiError> {
+    // A proxy that sets the header decides what its users see.
+    let wants_all = Params::from_url(&request.uri)?.parse_flag("all_tenants")?;
+    if wants_all && state.settings.tenancy && named_tenant(&request.headers)?.is_none() {
+        let allowed = request.extensions.get::<Caller>().and_then(|caller| caller.tenants.as_deref());
+        return Ok(allowed.map(<[TenantId]>::to_vec));
+    }
+    let tenant = request_tenant(request, state)?;
+    Ok(state.settings.tenancy.then(|| vec![tenant]))
+}
+
 /// Whether a request neither names a tenant nor comes from a user who is restricted to some.
 fn is_operator(request: &http::request::Parts, state: &ApiState) -> bool {
     let is_restricted = request.extensions.get::<Caller>().is_some_and(|caller| caller.tenants.is_some());
@@ -286,12 +322,9 @@ fn reject_tenancy_conflict(
         Some([only]) => Some(only.clone()),
         _ => None,
     };
-    let reason = match named_tenant(&request.headers)?.or(implied) {
-        Some(tenant) => conflict.named.as_ref().filter(|_| tenant != TenantId::anonymous()),
-        None => conflict.default.as_ref(),
-    };
+    let tenant = named_tenant(&request.headers)?.or(implied);
+    let Some(reason) = conflict.rejection_reason(tenant.as_ref()) else { return Ok(()) };
 
-    let Some(reason) = reason else { return Ok(()) };
     if let Some(caller) = caller {
         caller.access_log.log_rejection(
             &caller.name,
@@ -301,10 +334,14 @@ fn reject_tenancy_conflict(
             reason,
         );
     }
-    Err(ApiError::unavailable(reason.clone(), Duration::from_secs(1)))
+    Err(tenancy_conflict_error(reason))
 }
 
-pub(crate) fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {
+fn tenancy_conflict_error(reason: &str) -> ApiError {
+    ApiError::unavailable(reason.to_owned(), Duration::from_secs(1))
+}
+
+fn named_tenant(headers: &http::HeaderMap) -> Result<Option<TenantId>, ApiError> {
     let mut named: Option<TenantId> = None;
     for header in TENANT_HEADERS {
         for value in headers.get_all(header) {

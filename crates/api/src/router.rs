@@ -1,5 +1,7 @@
 //! The router. No path that clients of Prometheus, Alertmanager or Mimir call returns 404.
 
+mod alerting;
+pub(crate) mod forwarded;
 mod parameters;
 
 use std::sync::Arc;
@@ -7,7 +9,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::handler::Handler;
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::{MethodFilter, MethodRouter, delete, get, post};
+use axum::routing::{MethodRouter, delete, get, post};
 use axum::{Router, middleware};
 use http::request::Parts;
 use http::{StatusCode, header};
@@ -15,22 +17,22 @@ use http::{StatusCode, header};
 use crate::endpoints::{
     Endpoint, GET, GET_OR_POST, POST, POST_OR_PUT, ResponseMedia, RouteTable, optional_param, render_openapi,
 };
-use crate::handlers::alertmanager::forward::on_lease_holder;
 use crate::handlers::alertmanager::tenant_config;
 use crate::handlers::{
-    admin, alertmanager, backfill, backup, cardinality, cluster, explain, features, federate, import,
-    management, notifications, otlp, query, read, region, rule_files, rules, search, status, targets, ui,
-    unimplemented, write,
+    admin, backfill, backup, cardinality, cluster, explain, features, federate, import, management,
+    notifications, otlp, query, read, region, rule_files, rules, search, status, targets, ui, unimplemented,
+    write,
 };
 use crate::http::access::{AccessLog, AccessScope};
 use crate::http::raw_urls::query_string;
 use crate::http::{guard, layers};
 use crate::state::{ApiState, Settings};
+use crate::write_protocol::OTLP_GRPC_PATH;
+use alerting::{add_alerting_routes, add_alertmanager_routes};
 use parameters::{
     BACKFILL, DELETE_SERIES, DRAIN, EXEMPLARS, EXPLAIN, EXPRESSION, FEDERATE, ID, INSTANT, LABEL_NAMES,
-    LABEL_VALUES, LIMIT, METADATA, MOVE, NODE, NONE, NOTIFICATION_LOG, OWN, POOL, PROFILE, RANGE, REBALANCE,
-    RECOVER, RELABEL, ROUTES, RULES, SEARCH, SEARCH_VALUES, SERIES, SETTINGS, SNAPSHOT, TARGETS,
-    TARGETS_METADATA, TRANSFER,
+    LABEL_VALUES, LIMIT, METADATA, MOVE, NODE, NONE, OWN, POOL, PROFILE, RANGE, REBALANCE, RECOVER, RELABEL,
+    RULES, SEARCH, SEARCH_VALUES, SERIES, SETTINGS, SNAPSHOT, TARGETS, TARGETS_METADATA, TRANSFER,
 };
 
 /// Builds the router of the whole HTTP interface. Must be called inside a Tokio runtime.
@@ -47,7 +49,7 @@ pub fn build_router(state: ApiState) -> Router {
         .1
         .layer(gate.clone())
         .merge(ungated_routes().into_parts().1)
-        .merge(ui::asset_router());
+        .merge(ui::asset_router(&state));
     let prefixed = if prefix.is_empty() { served } else { nest_under_prefix(&prefix, served) };
     // A gRPC client cannot add a prefix to the path.
     prefixed
@@ -324,7 +326,7 @@ fn grpc_routes() -> RouteTable {
     let summary = "OTLP metrics receiver over gRPC";
     let handler = post(otlp::grpc::export_metrics);
     RouteTable::with_prefix("").with_scope(AccessScope::TenantWrite).add_route(
-        otlp::grpc::PATH,
+        OTLP_GRPC_PATH,
         POST,
         NONE,
         ResponseMedia::Protobuf,
@@ -466,7 +468,7 @@ fn add_status_routes(table: RouteTable) -> RouteTable {
             const { &[optional_param("all_tenants", "true")] },
             ResponseMedia::Json,
             "Rejected writes and interleaved samples, of all nodes",
-            get(crate::handlers::rejections::list::list_rejections),
+            get(crate::handlers::rejected_writes::list_rejections),
         )
         .add_route(
             "/api/v1/status/ha",
@@ -555,53 +557,7 @@ fn add_rule_and_alert_routes(table: RouteTable) -> RouteTable {
             "External Alertmanagers that this node sends alerts to",
             get(rules::list_alertmanagers),
         );
-    alertmanager::add_routes(rule_files::add_routes(table))
-}
-
-fn add_alerting_routes(table: RouteTable) -> RouteTable {
-    table
-        .with_scope(AccessScope::TenantAdmin)
-        .add_route(
-            "/api/v1/routes",
-            GET,
-            ROUTES,
-            ResponseMedia::Json,
-            "The routing tree, and the routes that match labels",
-            on_lease_holder(MethodFilter::GET, get(alertmanager::routes::get_routing_tree)),
-        )
-        .add_route(
-            "/api/v1/notification_log",
-            GET,
-            NOTIFICATION_LOG,
-            ResponseMedia::Json,
-            "The notification log, latest first",
-            on_lease_holder(MethodFilter::GET, get(rules::get_notification_log)),
-        )
-        .add_route(
-            "/api/v1/region/alerting",
-            GET,
-            NONE,
-            ResponseMedia::Json,
-            "Internal endpoint for regions that evaluate the same global rules",
-            on_lease_holder(MethodFilter::GET, get(region::get_alerting_state)),
-        )
-        .add_route(
-            "/api/v1/region/silences",
-            GET_OR_POST,
-            NONE,
-            ResponseMedia::Json,
-            "Internal endpoint by which a frontend delivers the changes of silences that a region has missed",
-            on_lease_holder(
-                MethodFilter::GET.or(MethodFilter::POST),
-                get(region::silence_repair::list_region_silences)
-                    .post(region::silence_repair::store_missed_silences),
-            ),
-        )
-}
-
-/// Returns the routes that the holder of the alerting lease serves.
-pub(crate) fn lease_holder_routes() -> RouteTable {
-    alertmanager::add_routes(add_alerting_routes(RouteTable::with_prefix("")))
+    add_alertmanager_routes(rule_files::add_routes(table))
 }
 
 fn add_admin_routes(table: RouteTable) -> RouteTable {

@@ -2,6 +2,7 @@
 
 mod cardinality;
 mod rules;
+mod ui;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -19,9 +20,14 @@ use query::Frontend;
 use crate::banner::Notifications;
 use crate::http::web::WebSource;
 use crate::metrics::ApiMetrics;
+use crate::peer_lists::{HaPeers, PeerLists};
+use crate::read_permits::ReadPermits;
+use crate::recent_queries::RecentQueries;
+use crate::rejections::Rejections;
 
 pub use cardinality::CardinalitySource;
 pub use rules::{AlertingLeaseHolder, AlertmanagerConfigStore, Namespaces, RuleStore, Rules};
+pub use ui::{DashboardFile, DashboardSummary, UiSource};
 pub(crate) use writes::MemoryReservation;
 pub use writes::WritePermits;
 
@@ -108,19 +114,19 @@ pub struct ApiState {
     /// The banners at the top of the web UI.
     pub notifications: Arc<Notifications>,
     /// Limits concurrent remote reads.
-    pub read_permits: crate::ReadPermits,
+    pub read_permits: ReadPermits,
     /// Limits the memory and decoding threads of write requests.
     pub write_permits: WritePermits,
     /// Write requests that were rejected.
-    pub rejections: Arc<crate::Rejections>,
+    pub rejections: Arc<Rejections>,
     /// Queries that clients sent.
-    pub recent_queries: Arc<crate::RecentQueries>,
+    pub recent_queries: Arc<RecentQueries>,
     /// The disk use and ingestion rate of the nodes; `None` in a process that belongs to no cluster.
-    pub usage: Option<Arc<dyn crate::PeerLists>>,
-    /// Dashboards and settings of the web UI.
-    pub ui: Option<Arc<dyn crate::UiSource>>,
+    pub usage: Option<Arc<dyn PeerLists>>,
+    /// The files, dashboards and settings of the web UI; `None` serves no web UI.
+    pub ui: Option<Arc<dyn UiSource>>,
     /// The HA pairs of the cluster; `None` in a process that belongs to none.
-    pub ha: Option<Arc<dyn crate::HaPeers>>,
+    pub ha: Option<Arc<dyn HaPeers>>,
     /// Returns the current settings for translating OTLP metrics.
     pub otlp_settings: Arc<dyn Fn() -> Arc<formats::otlp::Settings> + Send + Sync>,
     /// Returns runtime information about the process.
@@ -273,6 +279,17 @@ pub struct TenancyConflict {
     /// The reason for rejecting requests that name no tenant: this node would attribute them to a
     /// different default tenant.
     pub default: Option<String>,
+}
+
+impl TenancyConflict {
+    /// Returns the reason for rejecting a request that names `tenant`, or that names no tenant with
+    /// `None`. Returns `None` if the request may be served.
+    pub(crate) fn rejection_reason(&self, tenant: Option<&TenantId>) -> Option<&str> {
+        match tenant {
+            Some(tenant) => self.named.as_deref().filter(|_| *tenant != TenantId::anonymous()),
+            None => self.default.as_deref(),
+        }
+    }
 }
 
 impl Readiness {

@@ -1,8 +1,7 @@
 //! The node: builds the components that its roles need, starts them, applies reloads,
 //! and stops them in order.
 //!
-//! `cli` parses the command line, and `config` the flags and files. `build.rs` embeds `docs/` as
-//! the manual.
+//! `cli` parses the command line, and `config` the flags and files.
 //!
 //! Besides the wiring, `role/` implements the traits through which crates reach each other, mostly
 //! on top of the coordination store. These modules need several crates at once:

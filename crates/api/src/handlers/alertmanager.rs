@@ -1,9 +1,7 @@
 //! Alertmanager's API v2: alerts, their groups, silences, receivers. Requests from amtool, Grafana's
 //! Alertmanager data source, Prometheus and vmalert work unchanged, with upstream's error messages.
 
-pub(crate) mod conventions;
 pub(crate) mod forward;
-pub(crate) mod forwarded;
 pub(crate) mod go_json;
 pub(crate) mod post_alerts;
 pub(crate) mod routes;
@@ -14,187 +12,24 @@ use std::collections::BTreeMap;
 
 use alert::{AlertStatus, Alerting, GroupStatus, matches_value};
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodFilter, get};
+use axum::response::Response;
 use bytes::Bytes;
-use http::{HeaderValue, StatusCode, header};
+use http::header;
 use model::regex::Regex;
 use model::text::truncate_for_message;
-use model::{Code, Failure, Labels, Matcher, time};
+use model::{Labels, Matcher, TenantId, time};
 use serde::de::DeserializeOwned;
 
-use self::forward::on_lease_holder;
 use crate::encode::{push_labels, push_list, push_pairs, push_string, push_strings};
-use crate::endpoints::{GET, GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_param, path_param};
 use crate::error::ApiError;
-use crate::http::access::AccessScope;
+use crate::error::alertmanager::RequestRejection;
 use crate::http::body::{json_response, read_limited};
 use crate::http::offload::run_on_query_thread;
 use crate::params::{Params, alerting_tenant};
 use crate::state::{ApiState, SharedState};
 
-const ALERTS_PARAMS: &[Parameter] = &[
-    optional_param("filter", "a=b"),
-    optional_param("all_regions", "true"),
-    optional_param("receiver", "team"),
-    optional_param("receiver_matchers", "owner=x"),
-    optional_param("active", "true"),
-    optional_param("silenced", "true"),
-    optional_param("inhibited", "true"),
-];
-const GROUPS_PARAMS: &[Parameter] = &[
-    optional_param("filter", "a=b"),
-    optional_param("all_regions", "true"),
-    optional_param("receiver", "team"),
-    optional_param("receiver_matchers", "owner=x"),
-    optional_param("active", "true"),
-    optional_param("silenced", "true"),
-    optional_param("inhibited", "true"),
-    optional_param("muted", "true"),
-];
-const RECEIVERS_PARAMS: &[Parameter] = &[optional_param("receiver_matchers", "owner=x")];
-const SILENCES_PARAMS: &[Parameter] = &[
-    optional_param("filter", "a=b"),
-    optional_param("all_regions", "true"),
-    optional_param("active", "true"),
-    optional_param("pending", "true"),
-    optional_param("expired", "true"),
-];
-const SILENCE_ID_PARAMS: &[Parameter] = &[path_param("id", "00000000-0000-4000-8000-000000000000")];
-
-const GET_OR_POST_FILTER: MethodFilter = MethodFilter::GET.or(MethodFilter::POST);
-
-/// Adds the Alertmanager API routes, both at the root and under `/alertmanager`, where Mimir's
-/// clients expect them.
-pub(crate) fn add_routes(table: RouteTable) -> RouteTable {
-    ["", "/alertmanager"].into_iter().fold(table, |table, prefix| {
-        let path = |path: &str| format!("{prefix}/api/v2/{path}");
-        table
-            .with_scope(AccessScope::TenantAdmin)
-            .add_route(
-                &path("status"),
-                GET,
-                &[],
-                ResponseMedia::Json,
-                "The active Alertmanager configuration",
-                get(get_status),
-            )
-            .add_route(
-                &path("receivers"),
-                GET,
-                RECEIVERS_PARAMS,
-                ResponseMedia::Json,
-                "Receivers",
-                get(list_receivers),
-            )
-            .add_route(
-                &path("silences"),
-                GET_OR_POST,
-                SILENCES_PARAMS,
-                ResponseMedia::Json,
-                "Silences; POST creates or updates one",
-                on_lease_holder(
-                    GET_OR_POST_FILTER,
-                    get(silences::list_silences).post(silences::post_silence),
-                ),
-            )
-            .add_route_with_status(
-                404,
-                &path("silence/{id}"),
-                &["GET", "DELETE"],
-                SILENCE_ID_PARAMS,
-                ResponseMedia::Json,
-                "A silence; DELETE expires it. An unknown ID is not found",
-                on_lease_holder(
-                    MethodFilter::GET.or(MethodFilter::DELETE),
-                    get(silences::get_silence).delete(silences::expire_silence),
-                ),
-            )
-            .add_route(
-                &path("alerts/groups"),
-                GET,
-                GROUPS_PARAMS,
-                ResponseMedia::Json,
-                "Alerts by group and receiver",
-                on_lease_holder(MethodFilter::GET, get(list_alert_groups)),
-            )
-            .with_scope(AccessScope::TenantWrite)
-            .add_route(
-                &path("alerts"),
-                GET_OR_POST,
-                ALERTS_PARAMS,
-                ResponseMedia::Json,
-                "Firing alerts; POST accepts alerts, including those of Prometheus",
-                on_lease_holder(GET_OR_POST_FILTER, get(list_alerts).post(post_alerts::post_alerts)),
-            )
-    })
-}
-
 /// Go's zero time in ms, which Go clients send for an unset time.
 const ZERO_TIME: i64 = -62_135_596_800_000;
-
-/// The reason why a request to the Alertmanager API is rejected.
-#[derive(Debug)]
-pub(crate) enum RequestRejection {
-    /// An error in the format of the Prometheus API, such as an exceeded limit or an invalid
-    /// tenant.
-    Api(ApiError),
-    /// A status code and a message that is sent as a JSON string.
-    Message(StatusCode, String),
-    /// A schema validation error with its code and message. Codes from 600 up are sent with status
-    /// 422.
-    Schema(u16, String),
-}
-
-impl RequestRejection {
-    pub(crate) fn bad_request(message: impl Into<String>) -> Self {
-        Self::Message(StatusCode::BAD_REQUEST, message.into())
-    }
-
-    fn missing_field(field: &str) -> Self {
-        Self::Schema(602, format!("{field} in body is required"))
-    }
-}
-
-impl From<ApiError> for RequestRejection {
-    fn from(error: ApiError) -> Self {
-        Self::Api(error)
-    }
-}
-
-impl From<Failure> for RequestRejection {
-    fn from(failure: Failure) -> Self {
-        match failure.code {
-            Code::Invalid => Self::bad_request(failure.message),
-            _ => Self::Api(failure.into()),
-        }
-    }
-}
-
-impl IntoResponse for RequestRejection {
-    fn into_response(self) -> Response {
-        let mut out = String::new();
-        let status = match self {
-            Self::Api(error) => return error.into_response(),
-            Self::Message(status, text) => {
-                push_string(&mut out, &text);
-                status
-            }
-            Self::Schema(code, text) => {
-                out = format!(r#"{{"code":{code},"message":"#);
-                push_string(&mut out, &text);
-                out.push('}');
-                StatusCode::from_u16(code)
-                    .ok()
-                    .filter(|_| code < 600)
-                    .unwrap_or(StatusCode::UNPROCESSABLE_ENTITY)
-            }
-        };
-
-        let json = HeaderValue::from_static("application/json");
-        (status, [(header::CONTENT_TYPE, json)], out).into_response()
-    }
-}
 
 /// Returns the alerting handle for the request's tenant, or `None` if this process has no alerting.
 pub(super) fn tenant_alerting(state: &ApiState, params: &Params) -> Option<Alerting> {
@@ -207,7 +42,15 @@ pub(super) fn require_alerting(
     state: &ApiState,
     request: &http::request::Parts,
 ) -> Result<Alerting, RequestRejection> {
-    let tenant = alerting_tenant(request, state)?;
+    require_tenant_alerting(state, alerting_tenant(request, state)?)
+}
+
+/// Returns the alerting handle for `tenant`, or for all tenants with `None`. Fails if this process
+/// has no alerting.
+pub(super) fn require_tenant_alerting(
+    state: &ApiState,
+    tenant: Option<TenantId>,
+) -> Result<Alerting, RequestRejection> {
     Ok(state
         .rules
         .as_ref()

@@ -6,15 +6,12 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use model::Failure;
-use model::seam::BoxFuture;
-use serde::de::IgnoredAny;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::error::ApiError;
 use crate::http::body::{success_response, success_with_warnings};
 use crate::params::Params;
-use crate::state::{ApiState, SharedState};
+use crate::state::{ApiState, DashboardFile, DashboardSummary, SharedState};
 
 const BUILT_IN_SOURCE: &str = "built-in";
 const BUILT_IN: [&str; 3] = [
@@ -22,66 +19,6 @@ const BUILT_IN: [&str; 3] = [
     include_str!("../../../../deploy/grafana/isobar-queries.json"),
     include_str!("../../../../deploy/grafana/isobar-writes.json"),
 ];
-
-/// Provides the parts of the active configuration that the web UI needs.
-pub trait UiSource: Send + Sync {
-    /// Returns the mappings of service metrics and the URL template of traces.
-    fn ui_settings(&self) -> Value;
-    /// Returns the Markdown of a documentation page, by its path under `docs/`.
-    fn manual_page(&self, page: &str) -> Option<&'static str>;
-    /// Returns the current dashboard files.
-    fn load_dashboards(&self) -> BoxFuture<'_, Result<Vec<DashboardFile>, Failure>>;
-}
-
-/// A dashboard as JSON.
-#[derive(Clone, Debug)]
-pub struct DashboardFile {
-    /// The path of the file, or its ConfigMap and key.
-    pub source: String,
-    /// The content of the file, or the error from reading it.
-    pub text: Result<Arc<str>, String>,
-}
-
-/// An entry of the list of dashboards.
-#[derive(Debug, Deserialize, Serialize)]
-pub struct DashboardSummary {
-    uid: Option<String>,
-    title: Option<String>,
-    tags: Option<Vec<String>>,
-    #[serde(skip_deserializing)]
-    source: String,
-    #[serde(skip_serializing)]
-    panels: Option<IgnoredAny>,
-    #[serde(skip_serializing)]
-    rows: Option<IgnoredAny>,
-    /// Grafana's HTTP API wraps the dashboard.
-    #[serde(skip_serializing)]
-    dashboard: Option<Box<Self>>,
-}
-
-impl DashboardFile {
-    /// Parses the file and returns its list entry. Fails if it is not a dashboard.
-    pub fn parse_summary(&self) -> Result<DashboardSummary, String> {
-        let mut outer: DashboardSummary =
-            serde_json::from_str(self.text.as_ref()?).map_err(|error| error.to_string())?;
-        let summary = outer.dashboard.take().map_or(outer, |inner| *inner);
-        if summary.panels.is_none() && summary.rows.is_none() {
-            return Err(
-                "no panels or rows found; export the dashboard in Grafana's classic JSON model".into()
-            );
-        }
-
-        let or_file_name = |text: Option<String>| {
-            text.filter(|text| !text.is_empty()).or_else(|| self.source.rsplit('/').next().map(str::to_owned))
-        };
-        Ok(DashboardSummary {
-            uid: or_file_name(summary.uid),
-            title: or_file_name(summary.title),
-            source: self.source.clone(),
-            ..summary
-        })
-    }
-}
 
 type Catalog = BTreeMap<String, (DashboardSummary, Arc<str>)>;
 

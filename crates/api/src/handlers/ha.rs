@@ -5,25 +5,16 @@ use std::collections::BTreeMap;
 
 use axum::extract::{Request, State};
 use axum::response::Response;
-use model::seam::{BoxFuture, HaConfig, HaPairStatus};
+use model::Failure;
+use model::seam::HaPairStatus;
 use model::time::format_rfc3339;
-use model::{Failure, TenantId};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::rejections::list::{NodeResponse, visible_tenants};
 use crate::error::ApiError;
 use crate::http::body::success_with_warnings;
+use crate::params::visible_tenants;
 use crate::state::SharedState;
-
-/// Provides the HA settings and collects the HA pairs from the nodes of a cluster.
-pub trait HaPeers: Send + Sync {
-    /// Returns the HA settings of `tenant` on this node.
-    fn ha_config(&self, tenant: &TenantId) -> HaConfig;
-
-    /// Returns the output of [`export_ha_pairs`] from every node, including this one.
-    fn collect_pairs(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
-}
 
 type PairLabels = BTreeMap<String, String>;
 /// The time of a failover, the former active replica and the new one.

@@ -9,6 +9,7 @@ use prometheus_client::registry::Registry;
 use crate::encode::push_string;
 use crate::error::{ApiError, ErrorKind};
 use crate::exposition::to_prometheus_text;
+use crate::http::layers::unavailable_response;
 use crate::state::{ReadyState, SharedState};
 
 pub(crate) async fn health_check() -> &'static str {
@@ -21,21 +22,6 @@ pub(crate) async fn readiness_check(State(state): SharedState) -> Response {
         None if ready_state == ReadyState::Ready => "Isobar is Ready.\n".into_response(),
         reason => unavailable_response(ready_state, reason),
     }
-}
-
-/// Returns the 503 response of a node that is not ready, or `None` if it is ready.
-pub(crate) fn response_if_not_ready(state: ReadyState) -> Option<Response> {
-    (state != ReadyState::Ready).then(|| unavailable_response(state, None))
-}
-
-/// Returns Prometheus's response of a server that is not ready, with an optional `reason`. A header
-/// distinguishes startup from shutdown.
-fn unavailable_response(state: ReadyState, reason: Option<String>) -> Response {
-    let stopping = if state == ReadyState::Stopping { "true" } else { "false" };
-    let headers = [("x-prometheus-stopping", stopping), (header::RETRY_AFTER.as_str(), "1")];
-    let text =
-        reason.map_or("Service Unavailable".to_owned(), |reason| format!("Service Unavailable: {reason}\n"));
-    (StatusCode::SERVICE_UNAVAILABLE, headers, text).into_response()
 }
 
 fn lifecycle_disabled_response() -> Response {

@@ -18,12 +18,13 @@ use model::TenantId;
 use model::seam::{WriteBatch, WriteReport};
 use model::text::truncate_for_message;
 
-use super::rejections::{Protocol, Sender};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::read_write_request;
 use crate::metrics::ReasonLabel;
 use crate::params::request_tenant;
+use crate::rejections::sender::Sender;
 use crate::state::SharedState;
+use crate::write_protocol::Protocol;
 
 /// A body of more than this many bytes is decoded on a blocking thread, so that it does not delay
 /// other requests.

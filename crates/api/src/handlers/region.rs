@@ -2,10 +2,12 @@
 //! responses.
 
 pub(crate) mod alerting;
+mod alerting_call;
 mod handshake;
 pub(crate) mod lists;
 pub(crate) mod silence_repair;
 mod sources;
+pub(crate) mod stored_silences;
 
 use axum::extract::{Request, State};
 use axum::response::{AppendHeaders, IntoResponse, Response};

@@ -1,8 +1,8 @@
-//! The web UI: one document and its assets, embedded, without a build step. The last segment of the URL selects the view.
+//! Serves the web UI: one document and its assets, which the `web_ui` crate embeds. The last segment of the URL selects the view.
 //! All links are relative, so it works under any path prefix.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{RawQuery, State};
@@ -13,14 +13,8 @@ use http::{HeaderMap, StatusCode, header};
 use super::{dashboards, status, top_queries};
 use crate::endpoints::{GET, Parameter, ResponseMedia, RouteTable, optional_param};
 use crate::http::access::AccessScope;
-
 use crate::params::Params;
 use crate::state::ApiState;
-
-const PAGE: &str = include_str!("../../ui/index.html");
-const ICON: &str = include_str!("../../ui/favicon.svg");
-const SCRIPT: &str = "text/javascript; charset=utf-8";
-const IMAGE: &str = "image/svg+xml";
 
 /// The path and description of each page of the web UI. `app.js` maps the same paths to their
 /// views.
@@ -49,101 +43,6 @@ pub(crate) const PAGES: [(&str, &str); 23] = [
     ("/status", "Web UI: runtime information"),
     ("/manual", "Web UI: documentation"),
 ];
-
-/// A script of the document: path, media type, text.
-macro_rules! script {
-    ($name:literal) => {
-        (concat!("/ui/", $name), SCRIPT, include_str!(concat!("../../ui/", $name)))
-    };
-}
-
-/// The files of the document: path, media type, text.
-const FILES: &[(&str, &str, &str)] = &[
-    ("/ui/app.css", "text/css; charset=utf-8", include_str!("../../ui/app.css")),
-    ("/favicon.svg", IMAGE, ICON),
-    ("/ui/dashboard.css", "text/css; charset=utf-8", include_str!("../../ui/dashboard.css")),
-    script!("alert.js"),
-    script!("alerts.js"),
-    script!("app.js"),
-    script!("banner.js"),
-    script!("base.js"),
-    script!("cardinality.js"),
-    script!("chart.js"),
-    script!("cluster.js"),
-    script!("complete.js"),
-    script!("controls.js"),
-    script!("dashboard/axes.js"),
-    script!("dashboard/build.js"),
-    script!("dashboard/colors.js"),
-    script!("dashboard/fields.js"),
-    script!("dashboard/heatmap.js"),
-    script!("dashboard/interpolate.js"),
-    script!("dashboard/layout.js"),
-    script!("dashboard/legacy.js"),
-    script!("dashboard/panel.js"),
-    script!("dashboard/queries.js"),
-    script!("dashboard/range.js"),
-    script!("dashboard/reduce.js"),
-    script!("dashboard/stat.js"),
-    script!("dashboard/table.js"),
-    script!("dashboard/timeseries.js"),
-    script!("dashboard/toolbar.js"),
-    script!("dashboard/transform.js"),
-    script!("dashboard/units.js"),
-    script!("dashboard/variables.js"),
-    script!("dashboard/view.js"),
-    script!("dashboards.js"),
-    script!("drop.js"),
-    script!("editor.js"),
-    script!("explain.js"),
-    script!("external.js"),
-    script!("frame.js"),
-    script!("functions.js"),
-    script!("ha.js"),
-    script!("heat.js"),
-    script!("link.js"),
-    script!("live.js"),
-    script!("load.js"),
-    script!("manual.js"),
-    script!("markdown.js"),
-    script!("matchers.js"),
-    script!("metrics_browser.js"),
-    script!("notifications.js"),
-    script!("pages.js"),
-    script!("panel.js"),
-    script!("parts.js"),
-    script!("promql.js"),
-    script!("query.js"),
-    script!("region_filter.js"),
-    script!("regions.js"),
-    script!("rejections.js"),
-    script!("relabel.js"),
-    script!("routing.js"),
-    script!("rules.js"),
-    script!("series.js"),
-    script!("services.js"),
-    script!("signals.js"),
-    script!("silence.js"),
-    script!("silences.js"),
-    script!("slo_state.js"),
-    script!("slo_view.js"),
-    script!("slos.js"),
-    script!("targets.js"),
-    script!("time.js"),
-    script!("top_queries.js"),
-    script!("usage.js"),
-    script!("values.js"),
-    script!("why.js"),
-];
-
-/// The HTML document. It preloads all scripts, so that the browser fetches them in parallel instead
-/// of following their imports.
-static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
-    let scripts = FILES.iter().filter(|(path, media, _)| *media == SCRIPT && *path != "/ui/load.js");
-    let links: String =
-        scripts.map(|(path, ..)| format!("<link rel=\"modulepreload\" href=\"{}\">\n", &path[1..])).collect();
-    PAGE.replace("</head>", &(links + "</head>"))
-});
 
 /// The Content-Security-Policy: scripts, styles and requests only from this server, nothing inline,
 /// and no framing by other origins.
@@ -217,16 +116,14 @@ async fn get_manual_page(State(state): State<Arc<ApiState>>, params: Params) -> 
 }
 
 /// Returns the router for the static assets of the web UI.
-pub(crate) fn asset_router() -> Router<Arc<ApiState>> {
-    FILES.iter().copied().chain([("/favicon.ico", IMAGE, ICON)]).fold(
-        Router::new(),
-        |router, (path, media, text)| {
-            let mut hasher = DefaultHasher::new();
-            text.hash(&mut hasher);
-            let etag = format!("W/\"{:x}\"", hasher.finish());
-            router.route(path, get(async move |headers: HeaderMap| serve_asset(&headers, media, text, etag)))
-        },
-    )
+pub(crate) fn asset_router(state: &ApiState) -> Router<Arc<ApiState>> {
+    let assets = state.ui.as_ref().map(|ui| ui.static_assets()).unwrap_or_default();
+    assets.iter().copied().fold(Router::new(), |router, (path, media, text)| {
+        let mut hasher = DefaultHasher::new();
+        text.hash(&mut hasher);
+        let etag = format!("W/\"{:x}\"", hasher.finish());
+        router.route(path, get(async move |headers: HeaderMap| serve_asset(&headers, media, text, etag)))
+    })
 }
 
 /// Redirects to the page `name` of the web UI, keeping the query string.
@@ -245,14 +142,15 @@ pub(crate) async fn redirect_to_home(
     redirect_to_page(&state, "graph", query.as_deref())
 }
 
-pub(crate) async fn serve_document() -> Response {
+pub(crate) async fn serve_document(State(state): State<Arc<ApiState>>) -> Response {
+    let Some(ui) = &state.ui else { return StatusCode::NOT_FOUND.into_response() };
     let headers = [
         (header::CONTENT_TYPE, "text/html; charset=utf-8"),
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::REFERRER_POLICY, "same-origin"),
         (header::CACHE_CONTROL, "no-cache"),
     ];
-    (headers, DOCUMENT.as_str()).into_response()
+    (headers, ui.html_document()).into_response()
 }
 
 /// Serves a static asset. Browsers revalidate it by its `etag` on every use, so that a new version

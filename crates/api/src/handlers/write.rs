@@ -17,12 +17,13 @@ use model::seam::{Counts, RejectReason, WriteBatch, WriteReport};
 use model::text::truncate_for_message;
 use model::{LabelsBuilder, TenantId};
 
-use super::rejections::{Protocol, Sender};
 use crate::error::{ApiError, ErrorKind};
 use crate::http::body::read_write_request;
 use crate::metrics::{ApiMetrics, ReasonLabel};
 use crate::params::request_tenant;
+use crate::rejections::sender::Sender;
 use crate::state::{ApiState, SharedState};
+use crate::write_protocol::Protocol;
 
 /// A body of more than this many decompressed bytes is decoded on a blocking thread, so that it
 /// does not delay other requests. Prometheus's usual batch of 2,000 samples stays below it:

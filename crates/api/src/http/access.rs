@@ -14,14 +14,14 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, Method, StatusCode, header};
 use model::TenantId;
+use model::regex::Regex;
 use model::text::first_chars;
 use parking_lot::Mutex;
 
+use super::alertmanager_conventions::is_proxied_silence;
 use super::token_bucket::TokenBucket;
 use super::web::Role;
 use crate::error::{ApiError, ErrorKind};
-use crate::handlers::alertmanager::conventions::is_proxied_silence;
-use crate::state::ApiState;
 
 /// The maximum number of characters of a request's path or parameters in a log line.
 const MAX_LOGGED_CHARS: usize = 500;
@@ -161,7 +161,8 @@ impl Caller {
 pub(crate) fn detect_cross_site_origin(
     headers: &HeaderMap,
     authority: Option<&str>,
-    state: &ApiState,
+    external_url: Option<&str>,
+    cors_origin: Option<&Regex>,
 ) -> Option<String> {
     let text = |name: header::HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let site = headers.get("sec-fetch-site").map(|value| value.to_str().unwrap_or("?"));
@@ -175,7 +176,7 @@ pub(crate) fn detect_cross_site_origin(
         // The host that a proxy received. A page cannot make a browser send this header to another
         // site without a preflight.
         let forwarded = headers.get("x-forwarded-host").and_then(|value| value.to_str().ok());
-        let external = state.flags.get("web.external-url").and_then(|url| host_of(url));
+        let external = external_url.and_then(host_of);
         [requested, forwarded, external.as_deref()]
             .into_iter()
             .flatten()
@@ -188,8 +189,7 @@ pub(crate) fn detect_cross_site_origin(
         _ => {}
     }
 
-    let is_allowed =
-        |origin: &str| state.settings.cors_origin.as_ref().is_some_and(|regex| regex.is_match(origin));
+    let is_allowed = |origin: &str| cors_origin.is_some_and(|regex| regex.is_match(origin));
     match origin {
         Some(origin) if is_allowed(origin) => None,
         Some(origin) => Some(truncate_with_ellipsis(origin, 200)),

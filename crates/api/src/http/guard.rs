@@ -11,7 +11,9 @@ use super::access::{AccessLog, Caller, detect_cross_site_origin};
 use super::listen::{ClientAddress, ClientCertificate};
 use super::web::Web;
 use super::web::users::{self, AuthRejection};
+use crate::rejections::sender::record_not_admitted;
 use crate::state::ApiState;
+use crate::write_protocol::Protocol;
 
 /// The state of the admission middleware.
 #[derive(Clone)]
@@ -46,7 +48,7 @@ pub(crate) async fn guard_request(State(guard): State<Guard>, mut request: Reque
     let web = guard.state.web.load_full();
     let mut response = match admit_request(&web, &guard, &mut request).await {
         Err(rejection) => {
-            crate::handlers::rejections::record_not_admitted(&guard.state, request, rejection.status());
+            record_not_admitted(&guard.state, request, rejection.status());
             rejection
         }
         Ok(()) => next.run(request).await,
@@ -60,7 +62,7 @@ pub(crate) async fn guard_request(State(guard): State<Guard>, mut request: Reque
 async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Result<(), Response> {
     if web.rate.as_ref().is_some_and(|rate| rate.try_take_token().is_none()) {
         // By default, Prometheus drops samples when the response is 429.
-        if crate::handlers::rejections::Protocol::from_path(request.uri().path()).is_some() {
+        if Protocol::from_path(request.uri().path()).is_some() {
             let text = "too many requests: rate_limit of the web configuration\n";
             return Err((StatusCode::SERVICE_UNAVAILABLE, [(header::RETRY_AFTER, "1")], text).into_response());
         }
@@ -105,7 +107,10 @@ async fn admit_request(web: &Web, guard: &Guard, request: &mut Request) -> Resul
     }
 
     let authority = request.uri().authority().map(http::uri::Authority::as_str);
-    let cross_site_origin = detect_cross_site_origin(request.headers(), authority, &guard.state);
+    let external_url = guard.state.flags.get("web.external-url").map(String::as_str);
+    let cors_origin = guard.state.settings.cors_origin.as_ref();
+    let cross_site_origin = detect_cross_site_origin(request.headers(), authority, external_url, cors_origin);
+
     let access_log = Arc::clone(&guard.access_log);
     request.extensions_mut().insert(Caller { name, tenants, roles, client, cross_site_origin, access_log });
     Ok(())

@@ -10,14 +10,13 @@ use axum::response::{IntoResponse, Response};
 use futures::FutureExt;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 
+use super::alertmanager_conventions::ApiV2Request;
 use super::body::gzip_response;
 use super::offload::offload_body;
 use crate::error::{ApiError, ErrorKind};
-use crate::handlers::alertmanager::conventions::ApiV2Request;
-use crate::handlers::management::response_if_not_ready;
 use crate::metrics::{HandlerLabel, RequestLabels};
 use crate::params::parse_accept_header;
-use crate::state::ApiState;
+use crate::state::{ApiState, ReadyState};
 
 /// Counts and times the request by its route, and turns a panic into a 500.
 pub(crate) async fn observe_request(
@@ -108,4 +107,19 @@ pub(crate) async fn require_ready(
         Some(response) => response,
         None => next.run(request).await,
     }
+}
+
+/// Returns the 503 response of a node that is not ready, or `None` if it is ready.
+fn response_if_not_ready(state: ReadyState) -> Option<Response> {
+    (state != ReadyState::Ready).then(|| unavailable_response(state, None))
+}
+
+/// Returns Prometheus's response of a server that is not ready, with an optional `reason`. A header
+/// distinguishes startup from shutdown.
+pub(crate) fn unavailable_response(state: ReadyState, reason: Option<String>) -> Response {
+    let stopping = if state == ReadyState::Stopping { "true" } else { "false" };
+    let headers = [("x-prometheus-stopping", stopping), (header::RETRY_AFTER.as_str(), "1")];
+    let text =
+        reason.map_or("Service Unavailable".to_owned(), |reason| format!("Service Unavailable: {reason}\n"));
+    (StatusCode::SERVICE_UNAVAILABLE, headers, text).into_response()
 }

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use api::web::{Web, WebSettings, WebSource};
 use api::{
-    ApiMetrics, ApiState, BuildInfo, Notifications, Readiness, ReadyState, RuntimeInfo, Settings,
-    WritePermits, build_router,
+    ApiMetrics, ApiState, BuildInfo, DashboardFile, Notifications, Readiness, ReadyState, RuntimeInfo,
+    Settings, UiSource, WritePermits, build_router,
 };
 use arc_swap::ArcSwap;
 use axum::Router;
@@ -443,6 +443,36 @@ impl TestResponse {
     }
 }
 
+/// A web UI with placeholder files, and without settings, manual or dashboard files.
+struct Ui;
+
+impl UiSource for Ui {
+    fn html_document(&self) -> &'static str {
+        "<!doctype html>"
+    }
+
+    fn static_assets(&self) -> &'static [(&'static str, &'static str, &'static str)] {
+        &[
+            ("/ui/app.js", "text/javascript; charset=utf-8", "import './cluster.js';"),
+            ("/ui/cluster.js", "text/javascript; charset=utf-8", "export {};"),
+            ("/ui/app.css", "text/css; charset=utf-8", "body {}"),
+            ("/favicon.ico", "image/svg+xml", "<svg/>"),
+        ]
+    }
+
+    fn ui_settings(&self) -> serde_json::Value {
+        serde_json::json!({})
+    }
+
+    fn manual_page(&self, _: &str) -> Option<&'static str> {
+        None
+    }
+
+    fn load_dashboards(&self) -> BoxFuture<'_, Result<Vec<DashboardFile>, Failure>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+}
+
 pub(crate) fn default_server() -> Server {
     server_with(Settings::default(), query::Config::default())
 }
@@ -504,7 +534,7 @@ pub(crate) fn server_with(settings: Settings, config: query::Config) -> Server {
         recent_queries: Arc::default(),
         recover: Some(Arc::new(|request| Box::pin(async move { Ok(request.lost) }))),
         usage: None,
-        ui: None,
+        ui: Some(Arc::new(Ui)),
         otlp_settings: Arc::new(Arc::default),
         runtime_info: Arc::new(|| RuntimeInfo {
             start_ms: NOW,

@@ -1,19 +1,15 @@
 //! Forwards Alertmanager requests, unchanged, to the node that holds the alerting lease.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use alert::Alerting;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodFilter, MethodRouter, on};
 use http::{HeaderValue, Method, StatusCode, header};
 use model::{Code, Failure};
 use serde::{Deserialize, Serialize};
-use tower::ServiceExt as _;
 
 use crate::error::ApiError;
-use crate::handlers::region::alerting as all_regions;
 use crate::http::body::read_limited;
 use crate::params::alerting_tenant;
 use crate::state::{AlertingLeaseHolder, ApiState};
@@ -22,38 +18,38 @@ use crate::state::{AlertingLeaseHolder, ApiState};
 /// alerting lease.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between two attempts to forward a request.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(500);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// A forwarded request without its body.
 #[derive(Serialize, Deserialize)]
-pub(super) struct ForwardedRequestHead {
-    pub(super) method: String,
-    pub(super) uri: String,
-    pub(super) tenant: String,
-    pub(super) media: String,
+pub(crate) struct ForwardedRequestHead {
+    pub(crate) method: String,
+    pub(crate) uri: String,
+    pub(crate) tenant: String,
+    pub(crate) media: String,
     /// Whether the request comes from a client, as opposed to the forwarding node itself.
     #[serde(default)]
-    pub(super) of_client: bool,
+    pub(crate) of_client: bool,
 }
 
 /// The response to a forwarded request, without its body.
 #[derive(Serialize, Deserialize)]
-pub(super) struct ForwardedResponseHead {
-    pub(super) status: u16,
-    pub(super) media: String,
+pub(crate) struct ForwardedResponseHead {
+    pub(crate) status: u16,
+    pub(crate) media: String,
 }
 
 /// Marks a request that was forwarded to this node and must not be forwarded again. On a response,
 /// it signals that this node does not hold the lease.
 #[derive(Clone)]
-pub(super) struct Forwarded;
+pub(crate) struct Forwarded;
 
 /// Marks a request that carries alerts from the rules of another node.
 #[derive(Clone)]
-pub(super) struct FromRules;
+pub(crate) struct FromRules;
 
 /// Encodes `head` as one line of JSON, followed by `body`.
-pub(super) fn encode_frame(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_frame(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
     // Serializing a few plain fields cannot fail.
     let mut out = serde_json::to_vec(head).unwrap_or_default();
     out.push(b'\n');
@@ -61,7 +57,7 @@ pub(super) fn encode_frame(head: &impl Serialize, body: &[u8]) -> Vec<u8> {
     out
 }
 
-pub(super) fn decode_frame<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<(T, &'b [u8]), Failure> {
+pub(crate) fn decode_frame<'b, T: Deserialize<'b>>(bytes: &'b [u8]) -> Result<(T, &'b [u8]), Failure> {
     let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
     let head = serde_json::from_slice(&bytes[..end]);
     let head = head.map_err(|error| Failure::internal(format!("another node wrote {error}")))?;
@@ -87,38 +83,16 @@ pub fn decode_forwarded_response(response: &[u8]) -> Result<(u16, &[u8]), Failur
     Ok((status, body))
 }
 
-/// Wraps `handler` so that requests are served by the node that holds the alerting lease.
-pub(crate) fn on_lease_holder(
-    methods: MethodFilter,
-    handler: MethodRouter<Arc<ApiState>>,
-) -> MethodRouter<Arc<ApiState>> {
-    on(methods, move |State(state): State<Arc<ApiState>>, request: Request| {
-        let handler = handler.clone();
-        async move {
-            if request.extensions().get::<Forwarded>().is_none()
-                && all_regions::is_multi_region_request(&state, &request)
-            {
-                return all_regions::serve_all_regions(state, request).await;
-            }
-
-            let is_read = request.method() == Method::GET;
-            let can_serve =
-                |alerting: &Alerting| alerting.holds_lease() || is_read && alerting.shows_replica();
-            if state.rules.as_ref().is_none_or(|rules| can_serve(&rules.alerting)) {
-                let response = handler.with_state(state).oneshot(request).await;
-                return response.unwrap_or_else(|never| match never {});
-            }
-
-            if request.extensions().get::<Forwarded>().is_some() {
-                return (axum::Extension(Forwarded), StatusCode::SERVICE_UNAVAILABLE).into_response();
-            }
-            forward_request(&state, request).await.unwrap_or_else(IntoResponse::into_response)
-        }
-    })
+/// Returns whether this node serves an alerting request with `method` itself, instead of forwarding
+/// it to the lease holder.
+pub(crate) fn can_serve_locally(state: &ApiState, method: &Method) -> bool {
+    let Some(rules) = &state.rules else { return true };
+    let is_read = method == Method::GET;
+    rules.alerting.holds_lease() || is_read && rules.alerting.shows_replica()
 }
 
-async fn forward_request(state: &ApiState, request: Request) -> Result<Response, ApiError> {
-    let Some(rules) = &state.rules else { return Err(ApiError::not_implemented("alerting")) };
+/// Forwards the request of a client to the lease holder, and returns its response.
+pub(crate) async fn forward_request(state: &ApiState, request: Request) -> Result<Response, ApiError> {
     let (parts, body) = request.into_parts();
     let tenant = alerting_tenant(&parts, state)?;
     let settings = &state.settings;
@@ -132,10 +106,21 @@ async fn forward_request(state: &ApiState, request: Request) -> Result<Response,
         media: media.unwrap_or_default().to_owned(),
         of_client: true,
     };
-    let frame = encode_frame(&head, &body);
 
     // Posting alerts is idempotent, but posting a silence twice would create two.
     let is_idempotent = parts.method != Method::POST || parts.uri.path().ends_with("/alerts");
+    send_to_lease_holder(state, &head, &body, is_idempotent).await
+}
+
+/// Sends the lease holder the request that `head` and `body` describe, and returns its response.
+pub(crate) async fn send_to_lease_holder(
+    state: &ApiState,
+    head: &ForwardedRequestHead,
+    body: &[u8],
+    is_idempotent: bool,
+) -> Result<Response, ApiError> {
+    let Some(rules) = &state.rules else { return Err(ApiError::not_implemented("alerting")) };
+    let frame = encode_frame(head, body);
     let response_frame = send_with_retry(&rules.alerting, &*rules.lease_holder, frame, is_idempotent).await?;
 
     let (ForwardedResponseHead { status, media }, body) = decode_frame(&response_frame)?;

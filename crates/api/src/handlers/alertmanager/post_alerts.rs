@@ -150,7 +150,7 @@ fn decode_alerts(
 }
 
 /// Handles `POST /api/v2/alerts`.
-pub(super) async fn post_alerts(
+pub(crate) async fn post_alerts(
     State(state): SharedState,
     request: Request,
 ) -> Result<Response, RequestRejection> {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use alert::{Schedule, Silence, SilenceState};
+use alert::{Alerting, Schedule, Silence, SilenceState};
 use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use http::StatusCode;
@@ -18,13 +18,13 @@ use super::{
     parse_posted_time, push_field, push_map, read_json_body, require_alerting, tenant_alerting,
 };
 use crate::encode::{push_list, push_string};
-use crate::handlers::region::alerting::is_region_matcher;
+use crate::handlers::region_matchers::is_region_matcher;
 use crate::http::body::json_response;
 use crate::http::offload::run_on_query_thread;
 use crate::params::Params;
 use crate::state::{ApiState, SharedState};
 
-pub(crate) fn push_silence(out: &mut String, silence: &Silence, now: i64) {
+fn push_silence(out: &mut String, silence: &Silence, now: i64) {
     out.push_str(r#"{"id":"#);
     push_string(out, &silence.id);
     out.push_str(r#","status":{"state":"#);
@@ -54,6 +54,12 @@ pub(crate) fn push_silence(out: &mut String, silence: &Silence, now: i64) {
         out.push_str(schedule.json());
     }
     out.push('}');
+}
+
+pub(crate) fn silence_to_json(silence: &Silence) -> String {
+    let mut text = String::new();
+    push_silence(&mut text, silence, 0);
+    text
 }
 
 /// Returns the sort key of a silence: active ones by end time, then pending ones by start time,
@@ -248,7 +254,13 @@ pub(crate) fn decode_silence(body: &[u8]) -> Result<Silence, RequestRejection> {
 }
 
 pub(crate) async fn read_silence(state: &ApiState, request: Request) -> Result<Silence, RequestRejection> {
-    let silence = decode_silence(&read_json_body(state, request).await?)?;
+    let body = read_json_body(state, request).await?;
+    decode_posted_silence(state, &body)
+}
+
+/// Decodes a silence that is about to be stored. Fails if it ends before it starts, or in the past.
+pub(crate) fn decode_posted_silence(state: &ApiState, body: &[u8]) -> Result<Silence, RequestRejection> {
+    let silence = decode_silence(body)?;
     if silence.starts_at >= silence.ends_at {
         return Err(RequestRejection::bad_request(
             "Failed to create silence: start time must be before end time",
@@ -278,8 +290,18 @@ pub(crate) async fn post_silence(
     let params = Params::from_url(&parts.uri)?;
     let alerting = require_alerting(&state, &parts)?;
     let id = new_silence_id(&params)?;
-    let mut silence = read_silence(&state, Request::from_parts(parts, body)).await?;
+    let silence = read_silence(&state, Request::from_parts(parts, body)).await?;
+    store_silence(&state, &alerting, &params, silence, id).await
+}
 
+/// Stores a posted silence, under `id` if it is a new one, and responds with its ID.
+pub(crate) async fn store_silence(
+    state: &ApiState,
+    alerting: &Alerting,
+    params: &Params,
+    mut silence: Silence,
+    id: String,
+) -> Result<Response, RequestRejection> {
     // Only a frontend passes `new_id`, and only a frontend may set the scope of a silence.
     if params.get("new_id").is_empty() {
         silence.clear_scope();

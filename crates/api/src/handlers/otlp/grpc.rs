@@ -19,12 +19,11 @@ use model::text::{first_chars, truncate_for_message};
 
 use super::{Message, count_failure, header_text, is_gzip, rpc_code, store_message, unsupported_media};
 use crate::error::ApiError;
-use crate::handlers::rejections::{Protocol, Sender};
 use crate::http::body::{Uncompressed, read_write_request};
 use crate::params::request_tenant;
+use crate::rejections::sender::Sender;
 use crate::state::SharedState;
-
-pub(crate) const PATH: &str = "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
+use crate::write_protocol::Protocol;
 
 const HEADERS: [(&str, &str); 2] = [("content-type", "application/grpc"), ("grpc-accept-encoding", "gzip")];
 const STATUS: &str = "grpc-status";

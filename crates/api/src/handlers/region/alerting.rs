@@ -1,7 +1,6 @@
 //! The Alertmanager API over all regions: the default on a standalone frontend, and elsewhere with `all_regions=true`.
 
 mod other_stores;
-mod region_matchers;
 mod silences;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,17 +13,18 @@ use futures::future::{join, join_all};
 use http::{Method, StatusCode};
 use model::scope::SOURCE_REGION_LABEL;
 use model::seam::BoxFuture;
-use model::text::{first_chars, query_escape};
+use model::text::first_chars;
 use model::{Labels, Matcher, TenantId};
 use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
 
-pub(crate) use self::region_matchers::is_region_matcher;
+use super::alerting_call::{AlertingCall, ListFilter};
 use super::lists::{add_region_label, array_field_mut, is_global};
 use super::sources::{self, ListSource};
 use super::{MISSING_REGIONS_HEADER, frontend_for_region_request, with_missing_regions_header};
 use crate::error::ApiError;
-use crate::handlers::alertmanager::RequestRejection;
+use crate::error::alertmanager::RequestRejection;
+use crate::handlers::region_matchers::{self, is_region_matcher};
 use crate::http::body::json_response;
 use crate::params::{Params, alerting_tenant};
 use crate::state::ApiState;
@@ -64,8 +64,8 @@ pub(crate) fn is_multi_region_request(state: &ApiState, request: &Request) -> bo
     is_requested && !is_local && !state.federation.regions().is_empty()
 }
 
-/// Serves an Alertmanager request across all regions. The future is boxed because this function and
-/// the local handlers call each other.
+/// Serves an Alertmanager request across all regions. The future is boxed so that it does not
+/// enlarge the future of every local request.
 pub(crate) fn serve_all_regions(state: Arc<ApiState>, request: Request) -> BoxFuture<'static, Response> {
     Box::pin(async move { dispatch_request(state, request).await.into_response() })
 }
@@ -117,23 +117,17 @@ fn allows_source_region(matchers: &[Matcher], alert: &Value) -> bool {
 }
 
 impl AllRegions {
-    /// Sends each region the path and body that `request` returns for it, if any. Fails if some
+    /// Sends each region the call that `call_for` returns for it, if any. Fails if some
     /// region fails and none succeeds; 404 is not a failure.
     async fn send_to_regions(
         &self,
-        method: Method,
-        request: impl Fn(&ListSource) -> Option<(String, Vec<u8>)>,
+        call_for: impl Fn(&ListSource) -> Option<AlertingCall>,
     ) -> Result<Responses<'_>, RequestRejection> {
         let mut calls = Vec::new();
         for source in self.sources.iter().filter(|source| source.is_isobar) {
-            let (Some((path, body)), method) = (request(source), method.clone()) else { continue };
+            let Some(call) = call_for(source) else { continue };
             calls.push(async move {
-                (
-                    source,
-                    source
-                        .send_alerting_request(&self.state, self.tenant.as_ref(), method, &path, body)
-                        .await,
-                )
+                (source, source.call_alerting(&self.state, self.tenant.as_ref(), call).await)
             });
         }
 
@@ -198,24 +192,25 @@ impl AllRegions {
             .collect()
     }
 
-    /// Returns `path` with the parameters `names` for `source`, and an empty body. Matchers on the
+    /// Returns the values of the parameters `names` that are sent to `source`. Matchers on the
     /// region are only passed to federations, because the alerts of a region have no region label.
-    fn request_for(&self, source: &ListSource, path: &str, names: &[&str]) -> (String, Vec<u8>) {
+    fn list_filter_for(&self, source: &ListSource, names: &[&str]) -> ListFilter {
         let is_on_region =
             |text: &str| alert::parse_matcher(text).is_ok_and(|matcher| is_region_matcher(&matcher));
         let forwarded = self.params.pairs().iter().filter(|(name, value)| {
             names.contains(&name.as_str()) && (source.is_federation || !is_on_region(value))
         });
-        let query: Vec<String> =
-            forwarded.map(|(name, value)| format!("{name}={}", query_escape(value))).collect();
-        (format!("{path}?{}", query.join("&")), Vec::new())
+        forwarded.cloned().collect()
     }
 
-    async fn get_from_regions(&self, path: &str) -> Result<Responses<'_>, RequestRejection> {
+    async fn get_from_regions(
+        &self,
+        list_call: fn(ListFilter) -> AlertingCall,
+    ) -> Result<Responses<'_>, RequestRejection> {
         let filter = self.filter_matchers()?;
-        self.send_to_regions(Method::GET, |source| {
+        self.send_to_regions(|source| {
             (source.is_selected(&self.params) && allows_region(&filter, source))
-                .then(|| self.request_for(source, path, &FORWARDED_PARAMS))
+                .then(|| list_call(self.list_filter_for(source, &FORWARDED_PARAMS)))
         })
         .await
     }
@@ -225,9 +220,10 @@ impl AllRegions {
         let mut merged = Vec::<Value>::new();
         let mut global_indexes = BTreeMap::new();
         let filter = self.filter_matchers()?;
-        let path = format!("/api/v2/{resource}");
+        let list_call =
+            if resource == "alerts" { AlertingCall::ListAlerts } else { AlertingCall::ListAlertGroups };
         let (isobar_responses, other_responses) =
-            join(self.get_from_regions(&path), self.alerts_of_other_stores(resource)).await;
+            join(self.get_from_regions(list_call), self.alerts_of_other_stores(resource)).await;
         let mut responses = isobar_responses?;
         let other_responses = other_responses?;
         responses.extend(other_responses);
@@ -259,7 +255,7 @@ impl AllRegions {
 
     async fn merge_notification_logs(&self) -> Result<Value, RequestRejection> {
         let mut entries = Vec::new();
-        for (source, mut response) in self.get_from_regions("/api/v1/notification_log").await? {
+        for (source, mut response) in self.get_from_regions(AlertingCall::ListNotifications).await? {
             for entry in array_field_mut(&mut response, "data").iter_mut().filter(|entry| entry.is_object()) {
                 if !source.is_federation {
                     entry["region"] = source.name.as_str().into();

@@ -8,60 +8,20 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use alert::{LatestSilences, RegionSilences, RegionSilencesResponse, Silence};
-use axum::extract::{Request, State};
-use axum::response::Response;
 use futures::future::join_all;
-use http::{Method, StatusCode};
+use http::StatusCode;
 use model::TenantId;
-use model::text::{first_chars, query_escape};
-use serde_json::json;
+use model::text::first_chars;
 
-use super::frontend_for_region_request;
+use super::alerting_call::AlertingCall;
 use super::sources::{self, ListSource};
-use crate::handlers::alertmanager::silences::validate_silence_id;
-use crate::handlers::alertmanager::{RequestRejection, read_json_body, require_alerting, tenant_alerting};
-use crate::http::body::json_response;
-use crate::params::Params;
-use crate::state::{ApiState, SharedState};
+use crate::state::ApiState;
 
-pub(super) const PATH: &str = "/api/v1/region/silences";
 const INTERVAL: Duration = Duration::from_secs(3);
 /// A slow region delays the repair of the others by no more than this.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Silences per request, which keeps the largest ones within the limit of a body.
 const BATCH: usize = 32;
-
-/// Lists the silences that frontends have created in this region.
-pub(crate) async fn list_region_silences(
-    State(state): SharedState,
-    params: Params,
-) -> Result<Response, RequestRejection> {
-    frontend_for_region_request(&state, &params)?;
-    let response = match tenant_alerting(&state, &params) {
-        Some(alerting) => {
-            alerting.region_silences(&state.settings.default_tenant, params.get("version")).await?
-        }
-        None => RegionSilencesResponse::default(),
-    };
-    Ok(json_response(json!(response).to_string()))
-}
-
-/// Stores the silence versions that this region has missed.
-pub(crate) async fn store_missed_silences(
-    State(state): SharedState,
-    request: Request,
-) -> Result<Response, RequestRejection> {
-    let (parts, body) = request.into_parts();
-    frontend_for_region_request(&state, &Params::from_url(&parts.uri)?)?;
-    let alerting = require_alerting(&state, &parts)?;
-
-    let body = read_json_body(&state, Request::from_parts(parts, body)).await?;
-    let silences: Vec<Silence> =
-        serde_json::from_slice(&body).map_err(|error| RequestRejection::bad_request(error.to_string()))?;
-    silences.iter().try_for_each(|silence| validate_silence_id(&silence.id))?;
-    alerting.repair_silences(silences).await?;
-    Ok(json_response("{}".into()))
-}
 
 /// The last polled state of one region.
 #[derive(Default)]
@@ -75,8 +35,8 @@ impl PolledRegion {
     /// Polls the region's silences and returns whether it responded with them. A failure is not
     /// logged, because every list of silences reports the missing regions.
     async fn poll_silences(&mut self, state: &Arc<ApiState>, source: &ListSource) -> bool {
-        let path = format!("{PATH}?version={}", query_escape(&self.last.version));
-        let request = source.send_alerting_request(state, None, Method::GET, &path, Vec::new());
+        let call = AlertingCall::ListRegionSilences { known_version: Some(self.last.version.clone()) };
+        let request = source.call_alerting(state, None, call);
         let Ok(Ok(response)) = tokio::time::timeout(POLL_TIMEOUT, request).await else { return false };
         // An earlier version responds with 404.
         let Ok(latest) = serde_json::from_slice::<RegionSilencesResponse>(response.body()) else {
@@ -151,8 +111,8 @@ async fn send_batch(
     silences: &[Silence],
 ) -> Result<(), String> {
     let tenant = tenant.map(TenantId::new).transpose()?;
-    let body = json!(silences).to_string().into_bytes();
-    let response = source.send_alerting_request(state, tenant.as_ref(), Method::POST, PATH, body).await;
+    let call = AlertingCall::StoreMissedSilences(silences.to_vec());
+    let response = source.call_alerting(state, tenant.as_ref(), call).await;
     let response = response.map_err(|failure| failure.message)?;
     match response.status() {
         StatusCode::OK => Ok(()),

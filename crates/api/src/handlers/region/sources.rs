@@ -1,21 +1,14 @@
 //! The regions whose alerts, rules, targets and silences a request covers.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use axum::body::Body;
 use axum::response::Response;
-use http::Method;
-use model::{Failure, TenantId};
+use model::Failure;
 use query::RegionLink;
-use tower::ServiceExt as _;
 
 use crate::error::ApiError;
 use crate::params::Params;
 use crate::state::ApiState;
-
-/// Longer than a region waits for a new lease holder, and well below the timeout of amtool.
-const ALERTING_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A listed region, or this cluster if it is not listed.
 pub(super) struct ListSource {
@@ -89,46 +82,5 @@ impl ListSource {
     pub(super) fn is_selected(&self, params: &Params) -> bool {
         params.get_all("region[]").next().is_none()
             || params.get_all("region[]").any(|name| name == self.name)
-    }
-
-    /// Sends an Alertmanager API request to this region. See [`RegionLink::send_alertmanager_request`].
-    pub(super) async fn send_alerting_request(
-        &self,
-        state: &Arc<ApiState>,
-        tenant: Option<&TenantId>,
-        method: Method,
-        path: &str,
-        body: Vec<u8>,
-    ) -> Result<http::Response<Vec<u8>>, Failure> {
-        // A request to this cluster is served in-process and needs neither its endpoints nor their
-        // credentials.
-        let has_own_name = !self.is_federation
-            && state.federation.find_local_region().is_some_and(|local| local.name == self.name);
-        if let Some(link) = self
-            .link
-            .as_ref()
-            .filter(|link| !has_own_name || link.cluster_id() != state.federation.cluster_id())
-        {
-            let response = tokio::time::timeout(
-                ALERTING_TIMEOUT,
-                link.send_alertmanager_request(tenant, method, path, body),
-            )
-            .await;
-            return response.map_err(|_| {
-                Failure::unavailable(format!("no response within {ALERTING_TIMEOUT:?}"), ALERTING_TIMEOUT)
-            })?;
-        }
-
-        let request = http::Request::builder().method(method).uri(path);
-        let request =
-            tenant.iter().fold(request, |request, tenant| request.header("x-scope-orgid", tenant.as_str()));
-        let request = request.body(Body::from(body)).map_err(|error| Failure::internal(error.to_string()))?;
-        let Ok(response) = crate::router::lease_holder_routes()
-            .into_parts()
-            .1
-            .with_state(Arc::clone(state))
-            .oneshot(request)
-            .await;
-        buffer_response(response).await
     }
 }

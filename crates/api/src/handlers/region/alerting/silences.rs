@@ -1,4 +1,4 @@
-//! Silences over regions. One silence has the same ID in each region. Clients restrict it by [matchers](super::region_matchers),
+//! Silences over regions. One silence has the same ID in each region. Clients restrict it by [matchers](crate::handlers::region_matchers),
 //! which are stored as its [`SilenceScope`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,18 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use alert::{LatestSilences, RegionSilencesResponse, Silence, SilenceScope};
 use axum::extract::Request;
 use futures::future::{join, join_all};
-use http::{Method, StatusCode};
+use http::StatusCode;
 use model::{Matcher, TenantId};
 use query::REGION_LABEL;
 use serde_json::{Value, json};
 
-use super::region_matchers::{GlobalReach, allows_global, is_region_matcher, region_matchers};
 use super::{AllRegions, ListSource, RequestRejection, Responses, allows_region};
 use crate::handlers::alertmanager::flag_or_true;
 use crate::handlers::alertmanager::silences::{
-    decode_silence, new_silence_id, push_silence, read_silence, validate_silence_id,
+    decode_silence, new_silence_id, read_silence, silence_to_json, validate_silence_id,
 };
-use crate::handlers::region::silence_repair::{self, SilenceRepair};
+use crate::handlers::region::alerting_call::AlertingCall;
+use crate::handlers::region::silence_repair::SilenceRepair;
+use crate::handlers::region_matchers::{GlobalReach, allows_global, is_region_matcher, region_matchers};
 
 /// The names of the global alerts that each region evaluates, for the regions that have reported
 /// them.
@@ -39,12 +40,6 @@ fn responding_regions<'r>(responses: &'r Responses<'_>) -> Vec<&'r str> {
 
 fn silence_from_json(silence: &Value) -> Result<Silence, RequestRejection> {
     decode_silence(silence.to_string().as_bytes())
-}
-
-fn silence_to_json(silence: &Silence) -> String {
-    let mut text = String::new();
-    push_silence(&mut text, silence, 0);
-    text
 }
 
 fn has_region_matcher(silence: &Value) -> bool {
@@ -91,10 +86,8 @@ impl AllRegions {
         let mut calls = Vec::new();
         for source in self.sources.iter().filter(|source| source.is_isobar && !source.is_federation) {
             calls.push(async move {
-                let path = silence_repair::PATH;
-                let response = source
-                    .send_alerting_request(&self.state, self.tenant.as_ref(), Method::GET, path, Vec::new())
-                    .await;
+                let call = AlertingCall::ListRegionSilences { known_version: None };
+                let response = source.call_alerting(&self.state, self.tenant.as_ref(), call).await;
                 // `request` reports a region that is unavailable. An earlier version responds with 404.
                 let response = response.ok().filter(|response| response.status().is_success())?;
                 let stored: RegionSilencesResponse = serde_json::from_slice(response.body()).ok()?;
@@ -181,8 +174,8 @@ impl AllRegions {
     pub(super) async fn list_silences(&self) -> Result<Value, RequestRejection> {
         let filter = self.filter_matchers()?;
         let mut by_id = BTreeMap::<String, Responses<'_>>::new();
-        let lists = self.send_to_regions(Method::GET, |source| {
-            Some(self.request_for(source, "/api/v2/silences", &["filter"]))
+        let lists = self.send_to_regions(|source| {
+            Some(AlertingCall::ListSilences(self.list_filter_for(source, &["filter"])))
         });
         let (lists, names) = self.with_global_alerts(lists).await;
         for (source, mut list) in lists? {
@@ -210,10 +203,13 @@ impl AllRegions {
         Ok(silences.into())
     }
 
-    async fn send_for_silence_id(&self, method: Method, id: &str) -> Result<Responses<'_>, RequestRejection> {
+    async fn send_for_silence_id(
+        &self,
+        id: &str,
+        call_for: fn(String) -> AlertingCall,
+    ) -> Result<Responses<'_>, RequestRejection> {
         validate_silence_id(id)?;
-        let responses =
-            self.send_to_regions(method, |_| Some((format!("/api/v2/silence/{id}"), Vec::new()))).await?;
+        let responses = self.send_to_regions(|_| Some(call_for(id.to_owned()))).await?;
         if responses.is_empty() { Err(not_found()) } else { Ok(responses) }
     }
 
@@ -223,13 +219,14 @@ impl AllRegions {
 
     /// Returns a silence in its listed form, and its current versions.
     async fn find_silence(&self, id: &str) -> Result<(Value, Responses<'_>), RequestRejection> {
-        let (versions, names) = self.with_global_alerts(self.send_for_silence_id(Method::GET, id)).await;
+        let (versions, names) =
+            self.with_global_alerts(self.send_for_silence_id(id, AlertingCall::GetSilence)).await;
         let mut versions = versions?;
         Ok((self.merge_versions(&mut versions, &names).ok_or_else(not_found)?, versions))
     }
 
     pub(super) async fn expire_silence(&self, id: &str) -> Result<Value, RequestRejection> {
-        Ok(self.build_change_response(id, &self.send_for_silence_id(Method::DELETE, id).await?))
+        Ok(self.build_change_response(id, &self.send_for_silence_id(id, AlertingCall::ExpireSilence).await?))
     }
 
     pub(super) async fn set_silence(&self, request: Request) -> Result<Value, RequestRejection> {
@@ -253,7 +250,7 @@ impl AllRegions {
 
         let created = self.create_silence(silence, &new_id).await?;
         if !created.is_empty() {
-            self.send_for_silence_id(Method::DELETE, &old_id).await?;
+            self.send_for_silence_id(&old_id, AlertingCall::ExpireSilence).await?;
         }
         self.build_set_response(&new_id, &created)
     }
@@ -264,9 +261,9 @@ impl AllRegions {
         new_id: &str,
         silence_for: impl Fn(&ListSource) -> Option<Silence>,
     ) -> Result<Responses<'_>, RequestRejection> {
-        let path = format!("/api/v2/silences?new_id={new_id}");
-        self.send_to_regions(Method::POST, |source| {
-            Some((path.clone(), silence_to_json(&silence_for(source)?).into_bytes()))
+        self.send_to_regions(|source| {
+            let silence = Box::new(silence_for(source)?);
+            Some(AlertingCall::SetSilence { silence, new_id: new_id.to_owned() })
         })
         .await
     }
@@ -356,10 +353,8 @@ impl AllRegions {
         for source in SilenceRepair::default().repair_regions(&self.state, &self.sources, latest).await {
             // The repair may have sent the region only other silences, so check that it has this
             // one.
-            let path = format!("/api/v2/silence/{id}");
-            let response = source
-                .send_alerting_request(&self.state, self.tenant.as_ref(), Method::GET, &path, Vec::new())
-                .await;
+            let call = AlertingCall::GetSilence(id.to_owned());
+            let response = source.call_alerting(&self.state, self.tenant.as_ref(), call).await;
             if response.is_ok_and(|response| response.status().is_success()) {
                 copies.push((source, json!({"silenceID": id})));
             }

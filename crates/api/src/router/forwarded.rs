@@ -9,11 +9,11 @@ use http_body_util::BodyExt as _;
 use model::{Code, Failure};
 use tower::ServiceExt as _;
 
-use super::forward::{
+use super::alerting::lease_holder_routes;
+use crate::handlers::alertmanager::forward::{
     Forwarded, ForwardedRequestHead, ForwardedResponseHead, FromRules, RETRY_DELAY, decode_frame,
     encode_frame,
 };
-use crate::router::lease_holder_routes;
 use crate::state::ApiState;
 
 /// The maximum size of a response body in bytes.

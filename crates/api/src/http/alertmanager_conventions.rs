@@ -6,7 +6,7 @@ use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, Method, StatusCode, header};
 use model::text::truncate_for_message;
 
-use super::RequestRejection;
+use crate::error::alertmanager::RequestRejection;
 
 /// A request to Alertmanager's API.
 pub(crate) struct ApiV2Request {

@@ -1,0 +1,40 @@
+//! Collects lists, such as rejected writes or HA pairs, from all nodes of a cluster.
+
+use model::seam::{BoxFuture, HaConfig};
+use model::{Failure, TenantId};
+
+/// A node's name, and the list that it exported.
+pub type NodeResponse = (String, Result<Vec<u8>, Failure>);
+
+/// Collects an exported list from each node of a cluster.
+pub trait PeerLists: Send + Sync {
+    /// Returns the list of every node, including this one.
+    fn collect_lists(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
+}
+
+/// Provides the HA settings and collects the HA pairs from the nodes of a cluster.
+pub trait HaPeers: Send + Sync {
+    /// Returns the HA settings of `tenant` on this node.
+    fn ha_config(&self, tenant: &TenantId) -> HaConfig;
+
+    /// Returns the output of [`export_ha_pairs`](crate::export_ha_pairs) from every node, including this one.
+    fn collect_pairs(&self) -> BoxFuture<'_, Vec<NodeResponse>>;
+}
+
+/// Decodes the responses of the nodes. Returns them by node, and a warning for each node without a
+/// valid response.
+pub(crate) fn decode_node_responses<T: serde::de::DeserializeOwned>(
+    nodes: Vec<NodeResponse>,
+    list_name: &str,
+) -> (Vec<(String, T)>, Vec<String>) {
+    let mut lists = Vec::new();
+    let mut warnings = Vec::new();
+    for (node, response) in nodes {
+        let decode = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|error| error.to_string());
+        match response.map_err(|error| error.to_string()).and_then(decode) {
+            Ok(list) => lists.push((node, list)),
+            Err(reason) => warnings.push(format!("the {list_name} of node {node} are missing: {reason}")),
+        }
+    }
+    (lists, warnings)
+}

@@ -1,0 +1,140 @@
+//! Identifies the sender of a rejected write, then counts, lists and logs the rejection.
+
+use axum::extract::Request;
+use http::request::Parts;
+use http::{StatusCode, header};
+use model::TenantId;
+use model::seam::{RejectReason, WriteReport};
+use model::text::first_chars;
+
+use super::Cause;
+use crate::error::ApiError;
+use crate::http::access::Caller;
+use crate::http::listen::ClientAddress;
+use crate::metrics::ProtocolLabel;
+use crate::params::request_tenant;
+use crate::state::ApiState;
+use crate::write_protocol::Protocol;
+
+/// The length to which header values are truncated.
+const MAX_HEADER_CHARS: usize = 100;
+/// The length to which examples are truncated.
+const MAX_EXAMPLE_CHARS: usize = 500;
+
+/// Records a request that authentication or the rate limit stopped, if it is a write.
+pub(crate) fn record_not_admitted(state: &ApiState, request: Request, status: StatusCode) {
+    let Some(protocol) = Protocol::from_path(request.uri().path()) else { return };
+    let sender = Sender { state, request: &request.into_parts().0, protocol };
+    if status == StatusCode::UNAUTHORIZED {
+        sender.count_rejected_request();
+        sender.record_and_log("unauthorized", 0, "the user or password is missing or wrong", true);
+    } else {
+        sender.record_and_log(
+            "unavailable",
+            0,
+            "over the rate limit of the web configuration, or of password checks",
+            false,
+        );
+    }
+}
+
+/// The sender of a write request, for recording its rejections.
+pub(crate) struct Sender<'a> {
+    pub(crate) state: &'a ApiState,
+    pub(crate) request: &'a Parts,
+    pub(crate) protocol: Protocol,
+}
+
+impl Sender<'_> {
+    /// Records that the whole request failed. A retryable failure is listed and logged too, since
+    /// it may never succeed, but is not counted as a rejection.
+    pub(crate) fn record_failure(&self, error: &ApiError) {
+        let is_final = error.status().is_client_error();
+        if is_final {
+            self.count_rejected_request();
+        }
+        self.record_and_log(error.reason_label(), 0, &error.message, is_final);
+    }
+
+    /// Records the rejections in `report`, and those `left_out` before the write, each given as
+    /// reason, count and example.
+    pub(crate) fn record_partial_rejection<'t>(
+        &self,
+        report: &WriteReport,
+        left_out: impl Iterator<Item = (&'static str, u64, &'t str)>,
+    ) {
+        // Well-behaved senders repeat and reorder exemplars, so that must not fire an alert.
+        let mut lost_samples = report.rejected.keys().any(|reason| !reason.is_exemplar_reason());
+        let example = |reason: &RejectReason| report.examples.get(reason).or(report.first_reasons.first());
+        for (reason, count) in &report.rejected {
+            self.record_and_log(reason.as_str(), *count, example(reason).map_or("", String::as_str), true);
+        }
+        for (reason, count, example) in left_out {
+            lost_samples |= reason != "invalid_exemplar";
+            self.record_and_log(reason, count, example, true);
+        }
+        if lost_samples {
+            self.count_rejected_request();
+        }
+    }
+
+    fn count_rejected_request(&self) {
+        self.state
+            .metrics
+            .rejected_requests
+            .get_or_create(&ProtocolLabel { protocol: self.protocol.name() })
+            .inc();
+    }
+
+    fn record_and_log(&self, reason: &str, samples: u64, example: &str, is_final: bool) {
+        let cause = self.build_cause(reason);
+        let example = first_chars(example, MAX_EXAMPLE_CHARS);
+        let Some(suppressed) =
+            self.state.rejections.record_rejection(&cause, samples, example, self.state.clock.now_ms())
+        else {
+            return;
+        };
+
+        let Cause { tenant, address: sender, user, user_agent, protocol, .. } = &cause;
+        let message = match (is_final, samples) {
+            (false, _) => "a write request failed; the sender should retry",
+            (true, 0) => "rejected a write request",
+            (true, _) => "rejected samples of a write request",
+        };
+        tracing::warn!(
+            sender,
+            user,
+            user_agent,
+            tenant,
+            protocol,
+            reason,
+            samples,
+            example,
+            suppressed,
+            "{message}"
+        );
+    }
+
+    fn build_cause(&self, reason: &str) -> Cause {
+        let Parts { headers, extensions, .. } = self.request;
+        let header = |name: &str| {
+            let value = String::from_utf8_lossy(headers.get(name)?.as_bytes());
+            Some(first_chars(&value, MAX_HEADER_CHARS).to_owned())
+        };
+        let peer = extensions
+            .get::<ClientAddress>()
+            .map_or(String::new(), |address| address.0.ip().to_canonical().to_string());
+        // A request that was not admitted must not get into a tenant's list just by naming the
+        // tenant.
+        let caller = extensions.get::<Caller>();
+        let tenant = caller.and_then(|_| request_tenant(self.request, self.state).ok());
+        Cause {
+            tenant: tenant.as_ref().map_or("", TenantId::as_str).to_owned(),
+            address: header("x-forwarded-for").map_or(peer.clone(), |origin| format!("{peer} for {origin}")),
+            user: caller.map_or(String::new(), |caller| caller.name.to_string()),
+            user_agent: header(header::USER_AGENT.as_str()).unwrap_or_default(),
+            protocol: self.protocol.name().to_owned(),
+            reason: reason.to_owned(),
+        }
+    }
+}

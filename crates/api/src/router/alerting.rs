@@ -1,0 +1,193 @@
+//! The routes of alerting, and the choice of who serves a request to them: this node, the holder of
+//! the alerting lease, or all regions.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::response::IntoResponse;
+use axum::routing::{MethodFilter, MethodRouter, get, on};
+use http::StatusCode;
+use tower::ServiceExt as _;
+
+use super::parameters::{NONE, NOTIFICATION_LOG, ROUTES};
+use crate::endpoints::{GET, GET_OR_POST, Parameter, ResponseMedia, RouteTable, optional_param, path_param};
+use crate::handlers::alertmanager::forward::{Forwarded, can_serve_locally, forward_request};
+use crate::handlers::alertmanager::{post_alerts, silences};
+use crate::handlers::region::alerting as all_regions;
+use crate::handlers::{alertmanager, region, rules};
+use crate::http::access::AccessScope;
+use crate::state::ApiState;
+
+const ALERTS_PARAMS: &[Parameter] = &[
+    optional_param("filter", "a=b"),
+    optional_param("all_regions", "true"),
+    optional_param("receiver", "team"),
+    optional_param("receiver_matchers", "owner=x"),
+    optional_param("active", "true"),
+    optional_param("silenced", "true"),
+    optional_param("inhibited", "true"),
+];
+const GROUPS_PARAMS: &[Parameter] = &[
+    optional_param("filter", "a=b"),
+    optional_param("all_regions", "true"),
+    optional_param("receiver", "team"),
+    optional_param("receiver_matchers", "owner=x"),
+    optional_param("active", "true"),
+    optional_param("silenced", "true"),
+    optional_param("inhibited", "true"),
+    optional_param("muted", "true"),
+];
+const RECEIVERS_PARAMS: &[Parameter] = &[optional_param("receiver_matchers", "owner=x")];
+const SILENCES_PARAMS: &[Parameter] = &[
+    optional_param("filter", "a=b"),
+    optional_param("all_regions", "true"),
+    optional_param("active", "true"),
+    optional_param("pending", "true"),
+    optional_param("expired", "true"),
+];
+const SILENCE_ID_PARAMS: &[Parameter] = &[path_param("id", "00000000-0000-4000-8000-000000000000")];
+
+const GET_OR_POST_FILTER: MethodFilter = MethodFilter::GET.or(MethodFilter::POST);
+
+/// Adds the Alertmanager API routes, both at the root and under `/alertmanager`, where Mimir's
+/// clients expect them.
+pub(super) fn add_alertmanager_routes(table: RouteTable) -> RouteTable {
+    ["", "/alertmanager"].into_iter().fold(table, |table, prefix| {
+        let path = |path: &str| format!("{prefix}/api/v2/{path}");
+        table
+            .with_scope(AccessScope::TenantAdmin)
+            .add_route(
+                &path("status"),
+                GET,
+                &[],
+                ResponseMedia::Json,
+                "The active Alertmanager configuration",
+                get(alertmanager::get_status),
+            )
+            .add_route(
+                &path("receivers"),
+                GET,
+                RECEIVERS_PARAMS,
+                ResponseMedia::Json,
+                "Receivers",
+                get(alertmanager::list_receivers),
+            )
+            .add_route(
+                &path("silences"),
+                GET_OR_POST,
+                SILENCES_PARAMS,
+                ResponseMedia::Json,
+                "Silences; POST creates or updates one",
+                on_lease_holder(
+                    GET_OR_POST_FILTER,
+                    get(silences::list_silences).post(silences::post_silence),
+                ),
+            )
+            .add_route_with_status(
+                404,
+                &path("silence/{id}"),
+                &["GET", "DELETE"],
+                SILENCE_ID_PARAMS,
+                ResponseMedia::Json,
+                "A silence; DELETE expires it. An unknown ID is not found",
+                on_lease_holder(
+                    MethodFilter::GET.or(MethodFilter::DELETE),
+                    get(silences::get_silence).delete(silences::expire_silence),
+                ),
+            )
+            .add_route(
+                &path("alerts/groups"),
+                GET,
+                GROUPS_PARAMS,
+                ResponseMedia::Json,
+                "Alerts by group and receiver",
+                on_lease_holder(MethodFilter::GET, get(alertmanager::list_alert_groups)),
+            )
+            .with_scope(AccessScope::TenantWrite)
+            .add_route(
+                &path("alerts"),
+                GET_OR_POST,
+                ALERTS_PARAMS,
+                ResponseMedia::Json,
+                "Firing alerts; POST accepts alerts, including those of Prometheus",
+                on_lease_holder(
+                    GET_OR_POST_FILTER,
+                    get(alertmanager::list_alerts).post(post_alerts::post_alerts),
+                ),
+            )
+    })
+}
+
+/// Adds Isobar's own alerting endpoints, which Alertmanager does not have.
+pub(super) fn add_alerting_routes(table: RouteTable) -> RouteTable {
+    table
+        .with_scope(AccessScope::TenantAdmin)
+        .add_route(
+            "/api/v1/routes",
+            GET,
+            ROUTES,
+            ResponseMedia::Json,
+            "The routing tree, and the routes that match labels",
+            on_lease_holder(MethodFilter::GET, get(alertmanager::routes::get_routing_tree)),
+        )
+        .add_route(
+            "/api/v1/notification_log",
+            GET,
+            NOTIFICATION_LOG,
+            ResponseMedia::Json,
+            "The notification log, latest first",
+            on_lease_holder(MethodFilter::GET, get(rules::get_notification_log)),
+        )
+        .add_route(
+            "/api/v1/region/alerting",
+            GET,
+            NONE,
+            ResponseMedia::Json,
+            "Internal endpoint for regions that evaluate the same global rules",
+            on_lease_holder(MethodFilter::GET, get(region::get_alerting_state)),
+        )
+        .add_route(
+            "/api/v1/region/silences",
+            GET_OR_POST,
+            NONE,
+            ResponseMedia::Json,
+            "Internal endpoint by which a frontend delivers the changes of silences that a region has missed",
+            on_lease_holder(
+                MethodFilter::GET.or(MethodFilter::POST),
+                get(region::stored_silences::list_region_silences)
+                    .post(region::stored_silences::store_missed_silences),
+            ),
+        )
+}
+
+/// Returns the routes that the holder of the alerting lease serves.
+pub(super) fn lease_holder_routes() -> RouteTable {
+    add_alertmanager_routes(add_alerting_routes(RouteTable::with_prefix("")))
+}
+
+/// Wraps `handler` so that requests are served by the node that holds the alerting lease.
+fn on_lease_holder(
+    methods: MethodFilter,
+    handler: MethodRouter<Arc<ApiState>>,
+) -> MethodRouter<Arc<ApiState>> {
+    on(methods, move |State(state): State<Arc<ApiState>>, request: Request| {
+        let handler = handler.clone();
+        async move {
+            if request.extensions().get::<Forwarded>().is_none()
+                && all_regions::is_multi_region_request(&state, &request)
+            {
+                return all_regions::serve_all_regions(state, request).await;
+            }
+
+            if can_serve_locally(&state, request.method()) {
+                let response = handler.with_state(state).oneshot(request).await;
+                return response.unwrap_or_else(|never| match never {});
+            }
+
+            if request.extensions().get::<Forwarded>().is_some() {
+                return (axum::Extension(Forwarded), StatusCode::SERVICE_UNAVAILABLE).into_response();
+            }
+            forward_request(&state, request).await.unwrap_or_else(IntoResponse::into_response)
+        }
+    })
+}
