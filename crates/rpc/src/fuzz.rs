@@ -20,7 +20,7 @@ pub fn fuzz_handshake(data: &[u8]) {
     let mut stream = tokio::io::join(data, tokio::io::sink());
     match pin!(server_handshake(&mut stream, &identity, &secret)).poll(&mut context) {
         Poll::Ready(result) => assert!(result.is_err(), "a client without the secret was accepted"),
-        Poll::Pending => panic!("it waits for what is there"),
+        Poll::Pending => panic!("the handshake blocked although all input is available"),
     }
 
     let mut stream = tokio::io::join(data, tokio::io::sink());
@@ -28,6 +28,6 @@ pub fn fuzz_handshake(data: &[u8]) {
         .poll(&mut context)
     {
         Poll::Ready(result) => assert!(result.is_err(), "a server without the secret was accepted"),
-        Poll::Pending => panic!("it waits for what is there"),
+        Poll::Pending => panic!("the handshake blocked although all input is available"),
     }
 }

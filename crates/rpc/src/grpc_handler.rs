@@ -43,7 +43,7 @@ type PartStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl Peer for GrpcHandler {
-    type ExchangeStream = ReceiverStream<Result<wire::AnswerFrame, Status>>;
+    type ExchangeStream = ReceiverStream<Result<wire::ResponseFrame, Status>>;
     type SelectStream = PartStream<wire::SeriesPart>;
     type SnapshotStream = PartStream<wire::SnapshotPart>;
     type FragmentStream = PartStream<wire::FragmentPart>;
@@ -91,16 +91,16 @@ impl Peer for GrpcHandler {
         Ok(Response::new(Box::pin(guarded)))
     }
 
-    async fn look(&self, request: Request<wire::LookRequest>) -> Result<Response<wire::LookAnswer>, Status> {
+    async fn look(&self, request: Request<wire::LookupRequest>) -> Result<Response<wire::LookupResponse>, Status> {
         self.expect_member()?;
-        let wire::LookRequest { replica, selector: selected, what, name, limit } = request.into_inner();
-        let what = wire::Look::try_from(what).unwrap_or(wire::Look::Unknown);
+        let wire::LookupRequest { replica, selector: selected, kind, name, limit } = request.into_inner();
+        let kind = wire::LookupKind::try_from(kind).unwrap_or(wire::LookupKind::Unknown);
         let select = parse_selector(selected, &*self.service)?;
         let source = self.open_replica(replica).await?;
 
         let guard = CancelOnDrop(Arc::clone(&select.budget));
         let result =
-            tokio::task::spawn_blocking(move || execute_lookup(source.as_ref(), &select, what, &name, limit))
+            tokio::task::spawn_blocking(move || execute_lookup(source.as_ref(), &select, kind, &name, limit))
                 .await;
         drop(guard);
         match result {
@@ -125,10 +125,10 @@ impl Peer for GrpcHandler {
         Ok(Response::new(Box::pin(futures::stream::iter(std::iter::from_fn(part)))))
     }
 
-    async fn meta(&self, request: Request<wire::MetaRequest>) -> Result<Response<wire::MetaAnswer>, Status> {
+    async fn meta(&self, request: Request<wire::MetaRequest>) -> Result<Response<wire::MetaResponse>, Status> {
         let result = self.service.handle_meta_request(&self.peer, request.into_inner().body).await;
         let body = result.map_err(|failure| status::to_status(&failure))?.into();
-        Ok(Response::new(wire::MetaAnswer { body }))
+        Ok(Response::new(wire::MetaResponse { body }))
     }
 
     async fn snapshot(
@@ -136,7 +136,7 @@ impl Peer for GrpcHandler {
         request: Request<wire::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         self.expect_member()?;
-        let what = request.into_inner().what;
+        let what = request.into_inner().descriptor;
         let parts = self.service.open_snapshot(self.peer.node, what).await;
         let parts = parts.map_err(|failure| status::to_status(&failure))?;
 
@@ -239,22 +239,22 @@ fn send_series(
 fn execute_lookup(
     source: &dyn SeriesSource,
     select: &SelectRequest,
-    kind: wire::Look,
+    kind: wire::LookupKind,
     name: &str,
     limit: u64,
-) -> Result<wire::LookAnswer, Failure> {
+) -> Result<wire::LookupResponse, Failure> {
     let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-    let mut response = wire::LookAnswer::default();
+    let mut response = wire::LookupResponse::default();
 
     match kind {
-        wire::Look::LabelNames => response.texts = source.label_names(select, limit)?,
-        wire::Look::LabelValues => response.texts = source.label_values(select, name, limit)?,
-        wire::Look::Series => {
+        wire::LookupKind::LabelNames => response.texts = source.label_names(select, limit)?,
+        wire::LookupKind::LabelValues => response.texts = source.label_values(select, name, limit)?,
+        wire::LookupKind::Series => {
             let series = source.series(select, limit)?;
             response.label_sets =
                 series.iter().map(|labels| Bytes::copy_from_slice(labels.as_bytes())).collect();
         }
-        wire::Look::Metadata => {
+        wire::LookupKind::Metadata => {
             let family = (!name.is_empty()).then_some(name);
             let metadata = source.metadata(&select.tenant, family)?.into_iter();
             response.metadata = metadata
@@ -266,7 +266,7 @@ fn execute_lookup(
                 })
                 .collect();
         }
-        wire::Look::Exemplars => {
+        wire::LookupKind::Exemplars => {
             let bytes = |labels: &Labels| Bytes::copy_from_slice(labels.as_bytes());
             let exemplars = source.exemplars(select)?.into_iter().map(|series| wire::SeriesExemplars {
                 labels: bytes(&series.labels),
@@ -282,7 +282,7 @@ fn execute_lookup(
             });
             response.exemplars = exemplars.collect();
         }
-        wire::Look::Unknown => {
+        wire::LookupKind::Unknown => {
             return Err(Failure::new(Code::Unimplemented, "unsupported lookup type"));
         }
     }
@@ -294,10 +294,10 @@ async fn serve_call_stream(
     service: Arc<dyn PeerService>,
     peer: Identity,
     mut calls: Streaming<wire::CallFrame>,
-    responses: mpsc::Sender<Result<wire::AnswerFrame, Status>>,
+    responses: mpsc::Sender<Result<wire::ResponseFrame, Status>>,
 ) {
-    let mut running: FuturesUnordered<BoxFuture<'_, wire::Answer>> = FuturesUnordered::new();
-    let mut outbox: Vec<wire::Answer> = Vec::new();
+    let mut running: FuturesUnordered<BoxFuture<'_, wire::CallResponse>> = FuturesUnordered::new();
+    let mut outbox: Vec<wire::CallResponse> = Vec::new();
 
     loop {
         tokio::select! {
@@ -329,7 +329,7 @@ async fn serve_call_stream(
     }
 }
 
-fn take_response_frame(outbox: &mut Vec<wire::Answer>) -> wire::AnswerFrame {
+fn take_response_frame(outbox: &mut Vec<wire::CallResponse>) -> wire::ResponseFrame {
     let mut bytes = 0;
     let fitting = outbox.iter().take_while(|response| {
         let is_first = bytes == 0;
@@ -337,14 +337,14 @@ fn take_response_frame(outbox: &mut Vec<wire::Answer>) -> wire::AnswerFrame {
         is_first || bytes <= FRAME_BYTES
     });
     let count = fitting.count();
-    wire::AnswerFrame { answers: outbox.drain(..count).collect() }
+    wire::ResponseFrame { responses: outbox.drain(..count).collect() }
 }
 
 fn execute_call<'a>(
     service: &'a dyn PeerService,
     peer: &'a Identity,
     call: wire::Call,
-) -> BoxFuture<'a, wire::Answer> {
+) -> BoxFuture<'a, wire::CallResponse> {
     let wire::Call { id, kind, group, body, limit_ms, origin } = call;
     let timeout = Duration::from_millis(limit_ms.into());
     Box::pin(async move {
@@ -370,8 +370,8 @@ fn execute_call<'a>(
         let timed_out = || Err(Failure::new(Code::Timeout, "call deadline exceeded"));
         let result = tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| timed_out());
         match result {
-            Ok(body) => wire::Answer { id, body, failure: None },
-            Err(failure) => wire::Answer { id, body: Bytes::new(), failure: Some(status::to_wire(&failure)) },
+            Ok(body) => wire::CallResponse { id, body, failure: None },
+            Err(failure) => wire::CallResponse { id, body: Bytes::new(), failure: Some(status::to_wire(&failure)) },
         }
     })
 }
@@ -406,5 +406,5 @@ async fn handle_read_index(service: &dyn PeerService, body: Bytes) -> Result<Byt
             wire::ReadIndex { failure: Some(status::to_wire(&failure)), ..Default::default() }
         }
     });
-    Ok(wire::ReadIndexAnswer { indexes: indexes.collect() }.encode_to_vec().into())
+    Ok(wire::ReadIndexResponse { indexes: indexes.collect() }.encode_to_vec().into())
 }

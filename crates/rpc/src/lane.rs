@@ -445,10 +445,10 @@ impl Session {
         wire::CallFrame { calls }
     }
 
-    fn dispatch_responses(&mut self, frame: wire::AnswerFrame) {
+    fn dispatch_responses(&mut self, frame: wire::ResponseFrame) {
         self.last_received_at = Instant::now();
         self.unresponsive_since = None;
-        for wire::Answer { id, body, failure } in frame.answers {
+        for wire::CallResponse { id, body, failure } in frame.responses {
             // Drop the response if its call has already timed out.
             let Some(pending) = self.pending.remove(&id) else { continue };
             let result = match failure {

@@ -270,7 +270,7 @@ impl Peers {
             Call { kind: wire::Kind::ReadIndex, group: 0, body, timeout, allow_delay: false, origin: 0 };
         let response = self.call_on_lane(node, Lane::Control, call).await?;
 
-        let response = wire::ReadIndexAnswer::decode(response)
+        let response = wire::ReadIndexResponse::decode(response)
             .map_err(|_| self.malformed_error(node, Malformed("not a read index response")))?;
         if response.indexes.len() != shards.len() {
             return Err(self.malformed_error(node, Malformed("the response is for other shards")));
@@ -365,7 +365,7 @@ impl Peers {
         descriptor: Bytes,
         idle_timeout: Duration,
     ) -> Result<Snapshot, PeerError> {
-        let request = wire::SnapshotRequest { what: descriptor };
+        let request = wire::SnapshotRequest { descriptor };
         let parts = self.call_on_new_stream(node, Lane::Request, idle_timeout, |mut client| async move {
             client.snapshot(request).await
         });
@@ -380,9 +380,9 @@ impl Peers {
     pub(crate) async fn send_lookup(
         &self,
         node: NodeId,
-        request: wire::LookRequest,
+        request: wire::LookupRequest,
         timeout: Duration,
-    ) -> Result<wire::LookAnswer, PeerError> {
+    ) -> Result<wire::LookupResponse, PeerError> {
         self.call_on_new_stream(node, Lane::Request, timeout, |mut client| async move {
             client.look(request).await
         })

@@ -114,14 +114,14 @@ impl RemoteReplica {
         &self,
         selector: wire::Selector,
         budget: &Arc<QueryBudget>,
-        kind: wire::Look,
+        kind: wire::LookupKind,
         name: &str,
         limit: usize,
-    ) -> Result<wire::LookAnswer, Failure> {
-        let request = wire::LookRequest {
+    ) -> Result<wire::LookupResponse, Failure> {
+        let request = wire::LookupRequest {
             replica: Some(self.to_wire_replica()),
             selector: Some(selector),
-            what: kind.into(),
+            kind: kind.into(),
             name: name.to_owned(),
             limit: limit as u64,
         };
@@ -179,14 +179,14 @@ impl SeriesSource for RemoteReplica {
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
         let response =
-            self.blocking_lookup(to_wire_selector(request), &request.budget, wire::Look::Series, "", limit)?;
+            self.blocking_lookup(to_wire_selector(request), &request.budget, wire::LookupKind::Series, "", limit)?;
         let sets = response.label_sets.iter().map(|set| decode_labels(set));
         sets.collect::<Result<_, _>>().map_err(|error| self.malformed_failure(error))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
         Ok(self
-            .blocking_lookup(to_wire_selector(request), &request.budget, wire::Look::LabelNames, "", limit)?
+            .blocking_lookup(to_wire_selector(request), &request.budget, wire::LookupKind::LabelNames, "", limit)?
             .texts)
     }
 
@@ -200,7 +200,7 @@ impl SeriesSource for RemoteReplica {
             .blocking_lookup(
                 to_wire_selector(request),
                 &request.budget,
-                wire::Look::LabelValues,
+                wire::LookupKind::LabelValues,
                 name,
                 limit,
             )?
@@ -209,7 +209,7 @@ impl SeriesSource for RemoteReplica {
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
         let response =
-            self.blocking_lookup(to_wire_selector(request), &request.budget, wire::Look::Exemplars, "", 0)?;
+            self.blocking_lookup(to_wire_selector(request), &request.budget, wire::LookupKind::Exemplars, "", 0)?;
         let decode_exemplar = |e: wire::Exemplar| -> Result<Exemplar, Malformed> {
             Ok(Exemplar { labels: decode_labels(&e.labels)?, value: e.value, timestamp: e.timestamp })
         };
@@ -231,7 +231,7 @@ impl SeriesSource for RemoteReplica {
         };
         let budget = QueryBudget::unlimited();
         let response =
-            self.blocking_lookup(selector, &budget, wire::Look::Metadata, family.unwrap_or_default(), 0)?;
+            self.blocking_lookup(selector, &budget, wire::LookupKind::Metadata, family.unwrap_or_default(), 0)?;
 
         let metadata = response.metadata.into_iter().map(|entry| MetricMetadata {
             family: entry.family,
