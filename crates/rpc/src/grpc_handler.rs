@@ -91,7 +91,10 @@ impl Peer for GrpcHandler {
         Ok(Response::new(Box::pin(guarded)))
     }
 
-    async fn look(&self, request: Request<wire::LookupRequest>) -> Result<Response<wire::LookupResponse>, Status> {
+    async fn look(
+        &self,
+        request: Request<wire::LookupRequest>,
+    ) -> Result<Response<wire::LookupResponse>, Status> {
         self.expect_member()?;
         let wire::LookupRequest { replica, selector: selected, kind, name, limit } = request.into_inner();
         let kind = wire::LookupKind::try_from(kind).unwrap_or(wire::LookupKind::Unknown);
@@ -125,7 +128,10 @@ impl Peer for GrpcHandler {
         Ok(Response::new(Box::pin(futures::stream::iter(std::iter::from_fn(part)))))
     }
 
-    async fn meta(&self, request: Request<wire::MetaRequest>) -> Result<Response<wire::MetaResponse>, Status> {
+    async fn meta(
+        &self,
+        request: Request<wire::MetaRequest>,
+    ) -> Result<Response<wire::MetaResponse>, Status> {
         let result = self.service.handle_meta_request(&self.peer, request.into_inner().body).await;
         let body = result.map_err(|failure| status::to_status(&failure))?.into();
         Ok(Response::new(wire::MetaResponse { body }))
@@ -371,7 +377,9 @@ fn execute_call<'a>(
         let result = tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| timed_out());
         match result {
             Ok(body) => wire::CallResponse { id, body, failure: None },
-            Err(failure) => wire::CallResponse { id, body: Bytes::new(), failure: Some(status::to_wire(&failure)) },
+            Err(failure) => {
+                wire::CallResponse { id, body: Bytes::new(), failure: Some(status::to_wire(&failure)) }
+            }
         }
     })
 }

@@ -178,15 +178,26 @@ impl SeriesSource for RemoteReplica {
     }
 
     fn series(&self, request: &SelectRequest, limit: usize) -> Result<Vec<Labels>, Failure> {
-        let response =
-            self.blocking_lookup(to_wire_selector(request), &request.budget, wire::LookupKind::Series, "", limit)?;
+        let response = self.blocking_lookup(
+            to_wire_selector(request),
+            &request.budget,
+            wire::LookupKind::Series,
+            "",
+            limit,
+        )?;
         let sets = response.label_sets.iter().map(|set| decode_labels(set));
         sets.collect::<Result<_, _>>().map_err(|error| self.malformed_failure(error))
     }
 
     fn label_names(&self, request: &SelectRequest, limit: usize) -> Result<Vec<String>, Failure> {
         Ok(self
-            .blocking_lookup(to_wire_selector(request), &request.budget, wire::LookupKind::LabelNames, "", limit)?
+            .blocking_lookup(
+                to_wire_selector(request),
+                &request.budget,
+                wire::LookupKind::LabelNames,
+                "",
+                limit,
+            )?
             .texts)
     }
 
@@ -208,8 +219,13 @@ impl SeriesSource for RemoteReplica {
     }
 
     fn exemplars(&self, request: &SelectRequest) -> Result<Vec<SeriesExemplars>, Failure> {
-        let response =
-            self.blocking_lookup(to_wire_selector(request), &request.budget, wire::LookupKind::Exemplars, "", 0)?;
+        let response = self.blocking_lookup(
+            to_wire_selector(request),
+            &request.budget,
+            wire::LookupKind::Exemplars,
+            "",
+            0,
+        )?;
         let decode_exemplar = |e: wire::Exemplar| -> Result<Exemplar, Malformed> {
             Ok(Exemplar { labels: decode_labels(&e.labels)?, value: e.value, timestamp: e.timestamp })
         };
@@ -230,8 +246,13 @@ impl SeriesSource for RemoteReplica {
             ..Default::default()
         };
         let budget = QueryBudget::unlimited();
-        let response =
-            self.blocking_lookup(selector, &budget, wire::LookupKind::Metadata, family.unwrap_or_default(), 0)?;
+        let response = self.blocking_lookup(
+            selector,
+            &budget,
+            wire::LookupKind::Metadata,
+            family.unwrap_or_default(),
+            0,
+        )?;
 
         let metadata = response.metadata.into_iter().map(|entry| MetricMetadata {
             family: entry.family,

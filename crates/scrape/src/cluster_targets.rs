@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::Manager;
 use crate::peer_request::{PeerRequest, VERSION};
-use crate::pool::target_updates::{TargetsRequest, TargetsResponse as Findings};
+use crate::pool::target_updates::{TargetsRequest, TargetsResponse};
 use crate::sharding::CoordinationStore;
 
 /// The timeout of a request for another node's targets.
@@ -71,7 +71,7 @@ impl Manager {
             let pool = self.all_pools().into_values().find(|pool| pool.id() == targets_request.job);
             let response = match pool {
                 Some(pool) => pool.handle_targets_request(&targets_request).await,
-                None => Findings::Unavailable,
+                None => TargetsResponse::Unavailable,
             };
             Ok(encode(VERSION, &response))
         } else if let Some(shown) = PeerRequest::Unlisted.decode_payload::<Vec<u64>>(request) {

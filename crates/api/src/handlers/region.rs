@@ -12,7 +12,7 @@ pub(crate) mod stored_silences;
 use axum::extract::{Request, State};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use http::{HeaderValue, header};
-use model::text::query_escape;
+use model::percent::query_escape;
 use query::{Frontend, LinkStatus, MissingRegions, Region, Warnings, headers};
 use serde_json::{Value, json};
 

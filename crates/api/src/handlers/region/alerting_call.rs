@@ -10,7 +10,7 @@ use alert::Silence;
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse as _, Response};
 use http::Method;
-use model::text::query_escape;
+use model::percent::query_escape;
 use model::{Failure, TenantId};
 use serde_json::json;
 

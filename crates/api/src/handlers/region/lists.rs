@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
+use model::percent::query_escape;
 use model::scope::{GLOBAL, SCOPE_LABEL};
-use model::text::query_escape;
 use model::{Failure, Matcher};
 use query::{MissingRegions, REGION_LABEL};
 use serde_json::{Value, json};
